@@ -8,10 +8,8 @@
 //! | [`opamp`] | a crate: the protocol without I/O |
 //! | [`opamp_server`] | a crate: sockets, WebSocket and HTTP, TLS, limits, drain |
 //! | [`api`] | the custom resources: fields, conditions, reasons |
-//! | [`kubernetes`] | clients, namespaces in scope, watches, the object cache, errors without object text |
-//! | [`leases`] | leader election, and the heartbeat of each replica |
+//! | [`kubernetes`] | clients, namespaces in scope, watches, the object cache, events, Leases, errors without object text |
 //! | [`log_limiter`] | limits log lines that agents cause: one of each kind every ten seconds, with a count |
-//! | [`events`] | events on objects that users create |
 //! | [`fleets`] | fleets as every replica serves them: agent → fleet → revision → offer |
 //! | [`revisions`] | inputs → validated, immutable revisions |
 //! | [`certificates`] | the CA, certificates of agents and their Secrets, rotation, revocation |
@@ -29,10 +27,8 @@ pub mod certificates;
 pub mod command_line;
 mod controllers;
 mod effective_configs;
-pub mod events;
 pub mod fleets;
 pub mod kubernetes;
-mod leases;
 mod log_limiter;
 mod revisions;
 pub mod run;

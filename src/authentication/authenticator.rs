@@ -41,9 +41,11 @@ use crate::{
         certificate_cache::CertificateCache, client_verifier::ClientCertificateError, key::KeyId,
         trust_store::TrustStore,
     },
-    events::{Publisher, Severity, Transition},
     fleets::{CatalogHandle, EnrollingClient},
-    kubernetes::ObjectKey,
+    kubernetes::{
+        ObjectKey,
+        events::{Publisher, Severity, Transition},
+    },
     log_limiter::{LogLimiter, MAX_KINDS},
 };
 

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Resource as _;
 
 use super::Authenticator;
-use crate::{api::agent_fleet::AgentFleet, events::Transition};
+use crate::{api::agent_fleet::AgentFleet, kubernetes::events::Transition};
 
 /// Minimum time between two events on a fleet with the same reason. A client that sends an expired token a thousand
 /// times causes one event.

@@ -13,8 +13,8 @@ use super::{
 };
 use crate::{
     api::enrollment::EnrollmentMethod,
-    events::{Severity, Transition},
     fleets::Catalog,
+    kubernetes::events::{Severity, Transition},
 };
 
 /// Why authentication failed, and the identity if it is certain.

@@ -14,8 +14,11 @@ use crate::{
         agent_view::{AssignmentView, FleetOfferView, FleetView, RevisionView, UnmatchedCause},
         queue::Urgency,
     },
-    fleets::{Assignment, AssignmentInput, AssignmentOutcome, Catalog, FleetEntry, UnmatchedReason},
-    revisions::{connection_settings::MemberConnectionSettings, revision::RevisionHash},
+    fleets::{
+        Assignment, AssignmentInput, AssignmentOutcome, Catalog, FleetEntry, UnmatchedReason,
+        offers::connection_settings::MemberConnectionSettings,
+    },
+    revisions::revision::RevisionHash,
 };
 
 /// How long the status does not show a state that will probably change soon: the agent has not sent its description

@@ -22,8 +22,8 @@ use super::{
 };
 use crate::{
     api::{FIELD_MANAGER, agent_fleet::AgentFleet},
-    events::{Publisher, StatusUpdate},
-    kubernetes::{ApiRequests, RequestError},
+    controllers::status_update::StatusUpdate,
+    kubernetes::{ApiRequests, RequestError, events::Publisher},
     revisions::revision::Revision,
 };
 

@@ -39,15 +39,13 @@ use crate::{
     api::{agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig},
     certificates::controller::Findings,
     effective_configs::unused::UnusedEffectiveConfigs,
-    events::Publisher,
     fleets::FleetEntry,
-    kubernetes::{ObjectCache, ObjectChange, ObjectKey, RequestError},
-    leases::ReplicaLiveness,
+    kubernetes::{ObjectCache, ObjectChange, ObjectKey, RequestError, events::Publisher, leases::ReplicaLiveness},
     revisions::{credentials::credentials_secret_name, revision_secret::revision_secret_name},
 };
 
 /// How long running writes may take after this replica has stopped being the leader. Another replica can become the
-/// leader 2 s after this one has stopped ([`crate::leases::RENEWAL_DEADLINE`]).
+/// leader 2 s after this one has stopped ([`crate::kubernetes::leases::RENEWAL_DEADLINE`]).
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Minimum time between two counts of the agents.
 pub(super) const COUNT_INTERVAL: Duration = Duration::from_secs(1);

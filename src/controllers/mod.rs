@@ -19,6 +19,7 @@ mod metrics;
 mod reconcile;
 mod reconciled_object;
 pub mod remote_config;
+mod status_update;
 #[cfg(test)]
 mod tests;
 mod watches;
@@ -38,10 +39,8 @@ use crate::{
         self, certificate_cache::CertificateCache, controller::CertificateControllerSettings, trust_store::TrustStore,
     },
     effective_configs,
-    events::Publisher,
     fleets::{CatalogHandle, Policy},
-    kubernetes::{ApiRequests, ObjectKey, Scope, WatchClient},
-    leases::Leadership,
+    kubernetes::{ApiRequests, ObjectKey, Scope, WatchClient, events::Publisher, leases::Leadership},
 };
 
 /// What the controllers need from the rest of the process.

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     api::{agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig},
-    events::StatusUpdate,
+    controllers::status_update::StatusUpdate,
     kubernetes::{ObjectKey, RequestError},
 };
 

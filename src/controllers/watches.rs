@@ -10,8 +10,11 @@ use kube::{Api, core::DeserializeGuard, runtime::watcher::Event};
 use crate::{
     api::agent_fleet::AgentFleet,
     controllers::inputs::InputEvent,
-    kubernetes::{Scope, WatchClient, WatchNamespace, watch_config},
-    leases::heartbeat::{ROLE_LABEL, ROLE_REPLICA},
+    kubernetes::{
+        Scope, WatchClient, WatchNamespace,
+        leases::heartbeat::{ROLE_LABEL, ROLE_REPLICA},
+        watch_config,
+    },
 };
 
 /// An event from one of the leader's watches.

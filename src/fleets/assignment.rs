@@ -6,9 +6,9 @@ use opamp::{InstanceUid, offer::Offer, record::Attributes};
 
 use super::{
     fleet::{EnrollingClient, FleetEntry, Offering, Policy},
-    offers::OfferError,
+    offers::remote_config::OfferError,
 };
-use crate::revisions::{connection_settings::MemberConnectionSettings, revision::RevisionHash};
+use crate::{fleets::offers::connection_settings::MemberConnectionSettings, revisions::revision::RevisionHash};
 
 /// An immutable snapshot of all fleets. A newer snapshot replaces it as a whole.
 #[derive(Debug, Default)]
@@ -221,7 +221,7 @@ mod tests {
         },
         fleets::{
             fleet::{AnonymousNamespaces, Revisions},
-            offers::LoadedRevision,
+            offers::remote_config::LoadedRevision,
             partition::Threshold,
         },
         revisions::{

@@ -11,7 +11,7 @@ use opamp::{
 };
 
 use super::{
-    offers::LoadedRevision,
+    offers::remote_config::LoadedRevision,
     partition::{Bucket, InvalidThreshold, Threshold},
 };
 use crate::{

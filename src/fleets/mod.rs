@@ -14,7 +14,6 @@
 //! | [`Offer`](opamp::offer::Offer) | the content for one agent, encoded once and shared by all agents with the same files |
 
 pub mod assignment;
-mod cache;
 pub mod fleet;
 pub mod fleet_store;
 pub mod fleet_watch;
@@ -24,5 +23,5 @@ pub mod partition;
 pub use assignment::{Assignment, AssignmentInput, AssignmentOutcome, Catalog, UnmatchedReason};
 pub use fleet::{AnonymousNamespaces, EnrollingClient, FleetEntry, Policy};
 pub use fleet_watch::{CatalogHandle, FleetWatcher};
-pub use offers::LoadedRevision;
+pub use offers::remote_config::LoadedRevision;
 pub use partition::{Bucket, Threshold};

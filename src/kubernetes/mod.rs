@@ -6,6 +6,8 @@
 mod backoff;
 mod client;
 mod error;
+pub mod events;
+pub(crate) mod leases;
 mod object_cache;
 mod rate_limiter;
 mod requests;

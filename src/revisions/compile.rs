@@ -5,12 +5,14 @@ use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 use kube::ResourceExt as _;
 
 use super::{
-    collector_config::find_undefined,
-    duplicate_files::find_clashes,
-    finding::{Finding, Warning},
     frozen_settings::to_revision_settings,
-    inspect::{Inspection, inspect},
     references::ResolvedReferences,
+    validation::{
+        collector_config::find_undefined,
+        duplicate_files::find_clashes,
+        finding::{Finding, Warning},
+        remote_config::{Inspection, inspect},
+    },
 };
 use crate::{
     api::{

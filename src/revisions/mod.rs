@@ -1,29 +1,24 @@
 //! Compiles the inputs of a fleet into validated, immutable revisions. This module makes no API calls.
 //!
 //! [`compile`](compile::compile) turns a fleet's entries, the `RemoteConfig`s that they reference and the bodies of
-//! their files into a [`Compiled`] revision. If an input is invalid, it returns [`Finding`](finding::Finding)s that
+//! their files into a [`Compiled`] revision. If an input is invalid, it returns [`Finding`](validation::finding::Finding)s that
 //! name the object and the location, and the fleet continues to offer the last valid revision.
-//! [`inspect`](inspect::inspect) checks a single `RemoteConfig` for its own status.
+//! [`inspect`](validation::remote_config::inspect) checks a single `RemoteConfig` for its own status.
 //!
 //! The leader stores a [`Revision`](revision::Revision) in a Secret ([`revision_secret`]), which every replica reads.
 
-pub mod collector_config;
 pub mod compile;
 pub mod connection_settings;
-pub mod credential_validation;
 pub mod credentials;
-pub mod duplicate_files;
-pub mod finding;
 pub mod frozen_settings;
-pub mod inspect;
 pub mod references;
 pub mod revision;
 pub mod revision_secret;
 pub mod secret_redactor;
-pub mod selector_overlap;
 pub mod template;
+pub mod validation;
 pub mod yaml;
 
-pub use compile::{Compiled, Inputs, compile};
-pub use inspect::{Inspection, inspect};
+pub use compile::{Compiled, Inputs};
 pub use references::{ResolvedReferences, SourceKind};
+pub use validation::remote_config::{Inspection, inspect};

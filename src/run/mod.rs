@@ -1,7 +1,7 @@
 //! `opamp-operator run`: starts all parts in order, waits for a signal, and stops them in order.
 
-mod certificate;
-mod definitions;
+mod crd_check;
+mod listener_certificate;
 mod settings;
 mod task;
 
@@ -20,7 +20,7 @@ use prometheus_client::registry::Registry;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use self::{certificate::ListenerCertificate, settings::OperatorSettings, task::OperatorTask};
+use self::{listener_certificate::ListenerCertificate, settings::OperatorSettings, task::OperatorTask};
 use crate::{
     agent_status::{agent_cache::AgentCache, metrics::StatusWriterMetrics as WriterMetrics, writer::StatusWriter},
     authentication::Authenticator,
@@ -30,10 +30,12 @@ use crate::{
     },
     command_line::RunArguments,
     controllers, effective_configs,
-    events::Publisher,
     fleets::{self, CatalogHandle, FleetWatcher},
-    kubernetes::Scope,
-    leases::{self, Election, ReplicaLease},
+    kubernetes::{
+        Scope,
+        events::Publisher,
+        leases::{self, Election, ReplicaLease},
+    },
 };
 
 /// Timeout for closing connections after a signal. Kubernetes grants 30 s for everything: these 18 s, then
@@ -104,7 +106,7 @@ impl Operator {
             revocations: Box::new(move || trust.snapshot().revocation_list_pem()),
         };
         let admin = Admin::bind(settings.arguments.admin_listen, pages).await?;
-        definitions::check_installed(&settings.client).await?;
+        crd_check::check_installed(&settings.client).await?;
 
         let mut background = serving.start(&settings, fleet_watcher, &alarm);
         let certificate = settings.tls_secret().map(|secret| {

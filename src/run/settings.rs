@@ -12,8 +12,10 @@ use crate::{
     certificates::{controller::CertificateControllerSettings, profile::server_names},
     command_line::{RunArguments, anonymous_namespaces, replica_name},
     fleets::Policy,
-    kubernetes::{ObjectKey, RateLimits, Scope, WatchClient, client_without_retry},
-    leases::{HolderIdentity, Incarnation},
+    kubernetes::{
+        ObjectKey, RateLimits, Scope, WatchClient, client_without_retry,
+        leases::{HolderIdentity, Incarnation},
+    },
     revisions::revision::SecretContent,
 };
 

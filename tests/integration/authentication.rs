@@ -9,9 +9,8 @@ use opamp_operator::{
     api::agent_fleet::AgentFleet,
     authentication::Authenticator,
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
-    events::Publisher,
     fleets::{CatalogHandle, FleetEntry, Policy, fleet::Offering},
-    kubernetes::{Scope, WatchClient, client_without_retry},
+    kubernetes::{Scope, WatchClient, client_without_retry, events::Publisher},
 };
 use opamp_server::{ConnectionRefusal, Peer, Protection};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};

@@ -26,9 +26,8 @@ use super::{Authenticator, token_claims::tests::token as jwt};
 use crate::{
     api::agent_fleet::AgentFleet,
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
-    events::Publisher,
     fleets::{AnonymousNamespaces, CatalogHandle, FleetEntry, Policy, fleet::Offering},
-    kubernetes::Scope,
+    kubernetes::{Scope, events::Publisher},
 };
 
 const UID: &str = "0190a5c4-7e2f-7cc0-8000-000000000001";

@@ -35,8 +35,8 @@ use crate::{
         key::KeyId,
         pem::read_certificates,
     },
-    fleets::FleetEntry,
-    revisions::connection_settings::{FrozenCertificate, MemberConnectionSettings},
+    fleets::{FleetEntry, offers::connection_settings::MemberConnectionSettings},
+    revisions::connection_settings::FrozenCertificate,
 };
 
 /// The connection settings of an agent's fleet.

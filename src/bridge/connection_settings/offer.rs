@@ -10,10 +10,8 @@ use opamp::{
 
 use crate::{
     certificates::certificate_secret::{AgentCertificate, IssuedCertificateBundle},
-    revisions::{
-        connection_settings::{FrozenCertificate, MemberConnectionSettings, ResolvedConnectionSettings},
-        revision::SecretContent,
-    },
+    fleets::offers::connection_settings::{MemberConnectionSettings, ResolvedConnectionSettings},
+    revisions::{connection_settings::FrozenCertificate, revision::SecretContent},
 };
 
 /// The connection settings that an agent is offered.

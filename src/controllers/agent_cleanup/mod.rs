@@ -41,8 +41,10 @@ use crate::{
         enrollment::Approval,
     },
     fleets::{Assignment, AssignmentInput, Catalog, EnrollingClient},
-    kubernetes::{ObjectKey, RequestError},
-    leases::{HolderIdentity, Incarnation},
+    kubernetes::{
+        ObjectKey, RequestError,
+        leases::{HolderIdentity, Incarnation},
+    },
 };
 
 /// Maximum number of concurrent cleanup tasks.

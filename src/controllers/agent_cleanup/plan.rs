@@ -18,8 +18,10 @@ use crate::{
     api::{agent::Access, condition::ConditionStatus},
     effective_configs::secret::EffectiveConfigSecret,
     fleets::{Catalog, FleetEntry, fleet::Offering},
-    kubernetes::ObjectKey,
-    leases::{HolderIdentity, Incarnation, ReplicaLiveness},
+    kubernetes::{
+        ObjectKey,
+        leases::{HolderIdentity, Incarnation, ReplicaLiveness},
+    },
 };
 
 /// How long an agent may have two objects. A replica that moves an agent creates the new object, claims it, and deletes

@@ -11,8 +11,8 @@ use crate::{
     revisions::{
         compile::not_ready_message,
         connection_settings::{CredentialReference, FrozenConnectionSettings},
-        credential_validation::{ResolvedCredentials, credentials_to_store, validate},
         credentials::{Credentials, credentials_secret_name},
+        validation::credentials::{ResolvedCredentials, credentials_to_store, validate},
     },
 };
 
@@ -121,9 +121,9 @@ mod tests {
 
     use super::*;
     use crate::revisions::{
-        credential_validation::UnresolvedReference,
         credentials::{Credential, CredentialKind},
         frozen_settings::to_revision_settings,
+        validation::credentials::UnresolvedReference,
     };
 
     const UID: &str = "0c1d2e3f-0000-0000-0000-000000000000";

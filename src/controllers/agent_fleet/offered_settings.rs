@@ -24,8 +24,8 @@ use crate::{
     kubernetes::ObjectKey,
     revisions::{
         connection_settings::{CredentialReference, FrozenConnectionSettings, SourceKind},
-        credential_validation::UnresolvedReference,
         credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
+        validation::credentials::UnresolvedReference,
     },
 };
 

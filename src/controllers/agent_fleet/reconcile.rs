@@ -23,8 +23,10 @@ use crate::{
     },
     kubernetes::ObjectKey,
     revisions::{
-        Inputs, ResolvedReferences, compile, compile::ReferencedSettings, finding::fleet_reasons,
+        Inputs, ResolvedReferences,
+        compile::{ReferencedSettings, compile},
         revision_secret::revision_secret_name,
+        validation::finding::fleet_reasons,
     },
 };
 

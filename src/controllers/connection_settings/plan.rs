@@ -9,7 +9,7 @@ use crate::{
         connection_settings::{ConnectionSettings, ConnectionSettingsStatus},
         reasons::{ConnectionSettingsReason, readiness_conditions},
     },
-    events::{StatusUpdate, transition},
+    controllers::status_update::{StatusUpdate, transition},
 };
 
 /// Maximum number of fleets in the status. The schema has the same limit.

@@ -14,7 +14,7 @@ use crate::{
         reconciled_object::ReconciledKind,
     },
     kubernetes::ObjectKey,
-    revisions::{credential_validation::validate, frozen_settings::to_revision_settings},
+    revisions::{frozen_settings::to_revision_settings, validation::credentials::validate},
 };
 
 impl Reconciled for ConnectionSettings {

@@ -29,11 +29,11 @@ use crate::{
     kubernetes::{ObjectCache, ObjectChange, ObjectKey, WatchNamespace},
     revisions::{
         connection_settings::{CredentialReference, FrozenConnectionSettings},
-        credential_validation::{ResolvedCredentials, UnresolvedReference},
         credentials::{CREDENTIALS_PREFIX, Credential},
         frozen_settings::to_revision_settings,
         references::{Missing, ResolvedReferences, SourceKind, references},
         revision_secret::NAME_PREFIX,
+        validation::credentials::{ResolvedCredentials, UnresolvedReference},
     },
 };
 

@@ -12,8 +12,10 @@ use crate::{
         reasons::{RemoteConfigReason, readiness_conditions},
         remote_config::{RemoteConfig, RemoteConfigResourceStatus},
     },
-    controllers::agent_fleet::rollout::RolloutVerdict,
-    events::{StatusUpdate, transition},
+    controllers::{
+        agent_fleet::rollout::RolloutVerdict,
+        status_update::{StatusUpdate, transition},
+    },
     revisions::Inspection,
 };
 

@@ -38,9 +38,8 @@ use crate::{
     },
     controllers::inputs::InputEvent,
     effective_configs::{EffectiveConfigMetrics, Store},
-    events::Publisher,
     fleets::{CatalogHandle, Policy},
-    kubernetes::{ApiRequests, RateLimits, Scope},
+    kubernetes::{ApiRequests, RateLimits, Scope, events::Publisher},
 };
 
 /// How the API server responds to a write.

@@ -29,12 +29,11 @@ use crate::{
     },
     controllers::{Context, ControllerMetrics, inputs::InputEvent, leader::Leader, watches::ControllerEvent},
     effective_configs::{EffectiveConfigMetrics as TextMetrics, Store},
-    events::Publisher,
     fleets::{
         CatalogHandle, FleetEntry, LoadedRevision, Policy,
         fleet::{Offering, RevisionReferences, Revisions},
     },
-    kubernetes::{ApiRequests, RateLimits, Scope},
+    kubernetes::{ApiRequests, RateLimits, Scope, events::Publisher},
     revisions::revision::{Revision, SecretContent},
 };
 

@@ -11,7 +11,7 @@ use kube::{core::DeserializeGuard, runtime::watcher::Event};
 
 use super::{
     fleet::{FleetEntry, Offering, RevisionReferences, Revisions},
-    offers::LoadedRevision,
+    offers::remote_config::LoadedRevision,
 };
 use crate::{
     api::agent_fleet::AgentFleet,

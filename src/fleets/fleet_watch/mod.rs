@@ -21,7 +21,7 @@ use super::{
     assignment::Catalog,
     fleet::{FleetEntry, Policy},
     fleet_store::{FleetStore, GuardedFleet, RevisionKey, RevisionMismatch},
-    offers::LoadedRevision,
+    offers::remote_config::LoadedRevision,
 };
 use crate::{
     api::agent_fleet::AgentFleet,

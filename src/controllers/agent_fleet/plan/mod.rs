@@ -19,10 +19,10 @@ use crate::{
         enrollment::EnrollmentMethod,
         reasons::{FleetReason, readiness_conditions},
     },
-    controllers::inputs::StoredSecret,
-    events::{Severity, Transition, transition},
+    controllers::{inputs::StoredSecret, status_update::transition},
     fleets::{Policy, Threshold},
-    revisions::{Compiled, finding::Warning, revision_secret::revision_secret_name},
+    kubernetes::events::{Severity, Transition},
+    revisions::{Compiled, revision_secret::revision_secret_name, validation::finding::Warning},
 };
 
 /// Number of digits in the short form of a revision's hash.

@@ -12,7 +12,10 @@ use crate::{
         remote_config::RemoteConfig,
     },
     revisions::{
-        Inputs, ResolvedReferences, compile, compile::ReferencedSettings, finding::Warning, revision::SecretContent,
+        Inputs, ResolvedReferences,
+        compile::{ReferencedSettings, compile},
+        revision::SecretContent,
+        validation::finding::Warning,
     },
 };
 

@@ -14,7 +14,7 @@ use opamp::{
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-use super::offers::{OfferError, OfferResult};
+use super::remote_config::{OfferError, OfferResult};
 
 /// Maximum number of offers that are remembered. Agents choose their attributes, and thereby how many there can be. An
 /// offer that no agent has any more takes about 100 bytes.

@@ -99,7 +99,7 @@ mod tests {
     use k8s_openapi::api::coordination::v1::LeaseSpec;
 
     use super::*;
-    use crate::leases::Incarnation;
+    use crate::kubernetes::leases::Incarnation;
 
     fn holder(replica: &str, incarnation: &str) -> HolderIdentity {
         HolderIdentity { replica: replica.into(), incarnation: Incarnation::from_text(incarnation) }

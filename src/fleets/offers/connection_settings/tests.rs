@@ -1,7 +1,10 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::revisions::credentials::{Credential, CredentialKind};
+use crate::revisions::{
+    SourceKind,
+    credentials::{Credential, CredentialKind},
+};
 
 fn secret(name: &str, key: &str) -> CredentialReference {
     CredentialReference::secret(name, key)

@@ -34,7 +34,7 @@ pub struct Warning {
 
 impl Finding {
     /// Creates a finding that the conditions of the fleet report.
-    pub(super) fn fleet(reason: FleetReason, message: impl Into<String>) -> Self {
+    pub(crate) fn fleet(reason: FleetReason, message: impl Into<String>) -> Self {
         Self::Fleet { reason, message: message.into() }
     }
 }

@@ -53,7 +53,7 @@ pub fn decide(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::leases::Incarnation;
+    use crate::kubernetes::leases::Incarnation;
 
     #[test]
     fn lease_is_taken_if_it_is_free_expired_or_from_an_earlier_run() {

@@ -5,16 +5,14 @@ use std::collections::BTreeMap;
 use opamp::offer::ConfigHash;
 use serde_json::Value;
 
-use super::{
-    collector_config::Components,
-    references::{ResolvedReferences, resolve, resolve_value},
-};
+use super::collector_config::Components;
 use crate::{
     api::{
         reasons::RemoteConfigReason,
         remote_config::{ConfigFileStatus, ConfigFormat, RemoteConfigSpec, TemplateMode},
     },
     revisions::{
+        references::{ResolvedReferences, resolve, resolve_value},
         revision::{ContentOrigin, RevisionFile, RevisionValue, quoting},
         template::Template,
         yaml::{self, Quoting},
@@ -29,14 +27,14 @@ pub const MAX_BYTES: usize = 900_000;
 #[derive(Clone, Debug)]
 pub struct Inspection {
     /// The files that could be resolved, in the order of the spec.
-    pub(super) files: Vec<InspectedFile>,
+    pub(crate) files: Vec<InspectedFile>,
     /// The values that could be resolved, by name.
-    pub(super) values: BTreeMap<String, RevisionValue>,
+    pub(crate) values: BTreeMap<String, RevisionValue>,
     findings: Vec<(RemoteConfigReason, String)>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct InspectedFile {
+pub(crate) struct InspectedFile {
     pub file: RevisionFile,
     pub components: Components,
 }

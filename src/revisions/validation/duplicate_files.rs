@@ -12,7 +12,7 @@ type EntryFiles<'a> = (&'a RemoteConfigEntry, &'a [ConfigFile]);
 /// Returns a finding for each pair of entries that could give one agent two files with the same name, or a file with an
 /// empty name next to another file. File names are the keys of a map in the protocol (CFG-12), and only a single file
 /// may have an empty name (CFG-13). Also finds clashes within one entry.
-pub(super) fn find_clashes(entries: &[EntryFiles<'_>]) -> Vec<Finding> {
+pub(crate) fn find_clashes(entries: &[EntryFiles<'_>]) -> Vec<Finding> {
     let within = entries.iter().filter_map(clash_within);
     let pairs = entries
         .iter()

@@ -3,7 +3,7 @@
 use opamp::normalise::shorten;
 use serde_json::Value;
 
-use super::{finding::Warning, inspect::InspectedFile, selector_overlap::are_mutually_exclusive};
+use super::{finding::Warning, remote_config::InspectedFile, selector_overlap::are_mutually_exclusive};
 use crate::{
     api::agent_fleet::RemoteConfigEntry,
     revisions::{revision::quoting, yaml::Quoting},
@@ -27,7 +27,7 @@ const PIPELINE_LISTS: [ComponentList; 3] = [
 
 /// The known components of a file.
 #[derive(Clone, Debug)]
-pub(super) enum Components {
+pub(crate) enum Components {
     /// A collector configuration. Every component that it uses must be defined.
     Declared(Value),
     /// A file that looks like a collector configuration but is not declared as one. Other files can use its
@@ -84,7 +84,7 @@ fn is_expanded_later(text: &str) -> bool {
 /// defines. Supervisors merge files, so a definition in any of these files is enough.
 ///
 /// These are only warnings, because a supervisor also merges local files that the operator never sees.
-pub(super) fn find_undefined(entries: &[(&RemoteConfigEntry, &[InspectedFile])]) -> Vec<Warning> {
+pub(crate) fn find_undefined(entries: &[(&RemoteConfigEntry, &[InspectedFile])]) -> Vec<Warning> {
     let undefined = entries.iter().flat_map(|(entry, files)| {
         let together: Vec<&Components> = entries
             .iter()

@@ -1,0 +1,78 @@
+//! Plans and writes the status of objects that users create.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use serde_json::Value;
+
+use crate::{
+    api::{
+        condition::{ConditionStatus, ConditionType, DesiredCondition, find},
+        reasons::{FleetReason, ReadinessReason},
+    },
+    kubernetes::events::{Severity, Transition},
+};
+
+/// The changes to publish on an object that users create.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StatusUpdate {
+    /// A merge patch for its status.
+    pub status: Option<Value>,
+    /// The events to publish.
+    pub events: Vec<Transition>,
+}
+
+impl StatusUpdate {
+    /// Returns whether there is nothing to publish.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Compares the condition `Ready` in two states of an object. Returns an event if there is a new or different fault, or
+/// if the object has recovered. A new object without a fault causes no event, and neither does a change of the message
+/// alone. A rollout has its own event, which names the revision.
+#[must_use]
+pub fn transition(old: &[Condition], new: &[DesiredCondition]) -> Option<Transition> {
+    let old = find(old, ConditionType::Ready);
+    let new = new.iter().find(|new| new.condition == ConditionType::Ready)?;
+    let is_same_status = old.is_some_and(|old| old.status == new.status.as_str());
+    let is_same_reason = old.is_some_and(|old| old.reason == new.reason);
+    if is_same_status && is_same_reason || new.reason == FleetReason::RollingOut.declaration().name {
+        return None;
+    }
+    let severity = if new.status == ConditionStatus::False { Severity::Warning } else { Severity::Normal };
+    let is_news = severity == Severity::Warning || old.is_some() && !is_same_status;
+    is_news.then(|| Transition { severity, reason: new.reason, note: new.message.clone() })
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::api::condition::merge;
+
+    fn ready(status: ConditionStatus, reason: &'static str) -> Vec<DesiredCondition> {
+        vec![DesiredCondition { condition: ConditionType::Ready, status, reason, message: format!("{reason}.") }]
+    }
+
+    #[test]
+    fn publishes_events_only_for_condition_changes() {
+        let clash = || ready(ConditionStatus::False, "FileNameClash");
+        let large = || ready(ConditionStatus::False, "TooLarge");
+        let well = || ready(ConditionStatus::True, "Completed");
+        for (case, old, new, expected) in [
+            ("new and well", vec![], well(), None),
+            ("new and faulty", vec![], clash(), Some((Severity::Warning, "FileNameClash"))),
+            ("still faulty", clash(), clash(), None),
+            ("faulty in another way", clash(), large(), Some((Severity::Warning, "TooLarge"))),
+            ("no longer well", well(), clash(), Some((Severity::Warning, "FileNameClash"))),
+            ("well again", clash(), well(), Some((Severity::Normal, "Completed"))),
+            ("at work", well(), ready(ConditionStatus::False, "RollingOut"), None),
+            ("still well", well(), well(), None),
+        ] {
+            let found = transition(&merge(&[], old, Some(1), Timestamp::UNIX_EPOCH), &new);
+            assert_eq!(found.map(|found| (found.severity, found.reason)), expected, "{case}");
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Computes what one agent gets from a revision. Each kind of offer has one module.
+
+mod cache;
+pub mod connection_settings;
+pub mod remote_config;
