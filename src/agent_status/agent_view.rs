@@ -7,14 +7,16 @@ use std::{net::SocketAddr, sync::Arc};
 use jiff::Timestamp;
 use opamp::{
     InstanceUid,
-    identity::Identity,
-    offer::{ConfigHash, ConnectionSettingsHash},
-    record::AgentRecord,
+    offers::{ConfigHash, ConnectionSettingsHash},
+    reports::AgentRecord,
 };
 
 use crate::{
     agent_status::agent_summary::Acceptance,
-    api::agent::{AgentTransport, NotStored},
+    api::{
+        agent::{AgentTransport, NotStored},
+        identity::Identity,
+    },
 };
 
 /// All that this process knows about one agent.
@@ -247,7 +249,7 @@ impl AgentView {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use opamp::{capabilities::CapabilitySet, messages::AgentCapabilities as Capability, record::Attributes};
+    use opamp::{capabilities::CapabilitySet, messages::AgentCapabilities as Capability, reports::Attributes};
 
     use super::*;
 

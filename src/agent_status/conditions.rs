@@ -2,8 +2,8 @@
 
 use opamp::{
     messages::AgentCapabilities as Capability,
-    normalise::{ERROR_LIMIT, shorten},
-    record::{AgentRecord, OfferState},
+    reports::{AgentRecord, OfferState},
+    text::{ERROR_LIMIT, shorten},
 };
 
 use super::agent_view::{
@@ -153,7 +153,7 @@ fn error_or_default(error: &str) -> String {
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use opamp::record::{FailedOffer, Health, OfferReport, UnhealthyComponent};
+    use opamp::reports::{FailedOffer, Health, OfferReport, UnhealthyComponent};
 
     use super::{
         super::agent_view::tests::{capabilities, given, offered, revision, view},

@@ -5,7 +5,7 @@
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use opamp::{capabilities::CapabilitySet, messages::AgentCapabilities as Capability, record::AgentRecord};
+use opamp::{capabilities::CapabilitySet, messages::AgentCapabilities as Capability, reports::AgentRecord};
 
 use super::{
     conditions::offer_result,

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use opamp::{InstanceUid, normalise::shorten, record::OfferState};
+use opamp::{InstanceUid, reports::OfferState, text::shorten};
 
 use crate::api::{
     condition::DesiredCondition,

@@ -3,12 +3,12 @@
 use jiff::Timestamp;
 use opamp::{
     messages::AgentCapabilities as Capability,
-    normalise::shorten,
-    offer::ConnectionSettingsHash,
-    record::{
+    offers::ConnectionSettingsHash,
+    reports::{
         AgentRecord, Attributes, ComponentsSummary, EffectiveConfigSummary, FailedOffer, Health, OfferReport,
         OfferState, UnhealthyComponent,
     },
+    text::shorten,
 };
 
 use super::render::SHORT_ERROR_LIMIT;

@@ -10,6 +10,7 @@ pub mod connection_settings;
 pub mod crds;
 pub mod duration;
 pub mod enrollment;
+pub mod identity;
 pub mod reasons;
 pub mod remote_config;
 pub mod selector;

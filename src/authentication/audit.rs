@@ -9,12 +9,12 @@ use std::{
     time::Instant,
 };
 
-use opamp::{
-    InstanceUid,
-    identity::{Identity, network_of},
-};
+use opamp::InstanceUid;
 
-use crate::log_limiter;
+use crate::{
+    api::identity::{Identity, network_of},
+    log_limiter,
+};
 
 /// The result of an access decision.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -12,11 +12,7 @@ use arc_swap::ArcSwap;
 use http::{HeaderMap, header::AUTHORIZATION};
 use jiff::Timestamp;
 use kube::Client;
-use opamp::{
-    InstanceUid,
-    identity::{Identity, Principal, Proof, SecretDigest},
-    now::Now,
-};
+use opamp::{InstanceUid, now::Now};
 use opamp_server::{ConnectionRefusal, Peer};
 use parking_lot::Mutex;
 use rustls::DistinguishedName;
@@ -37,6 +33,8 @@ use super::{
     token_claims::{Claims, looks_like_jwt, parse_audience},
 };
 use crate::{
+    api::identity::Identity,
+    authentication::principal::{Principal, Proof, SecretDigest},
     certificates::{
         certificate_cache::CertificateCache, client_verifier::ClientCertificateError, key::KeyId,
         trust_store::TrustStore,
@@ -148,18 +146,18 @@ impl Authenticator {
             Proof::None => true,
             // `principal.expires` may be outdated: the Secret defines the expiry and may have changed.
             Proof::Secret { digest, .. } => self.credentials.load().secrets.contains(*digest, &principal.identity, now),
-            Proof::Certificate { issuer, serial: _ } => {
-                is_current(principal, now) && self.is_trusted(principal, KeyId(*issuer))
+            Proof::Certificate { issuer, serial } => {
+                is_current(principal, now) && self.is_trusted(principal, KeyId(*issuer), serial)
             }
             Proof::TokenReview => is_current(principal, now),
         }
     }
 
-    fn is_trusted(&self, principal: &Principal, issuer: KeyId) -> bool {
+    fn is_trusted(&self, principal: &Principal, issuer: KeyId, serial: &[u8]) -> bool {
         if let Identity::ClientCa { namespace, fleet, .. } = &principal.identity {
             return self.credentials.load().authorities.contains(namespace, fleet, issuer);
         }
-        self.certificates.is_still_valid(&self.trust.snapshot(), principal)
+        self.certificates.is_still_valid(&self.trust.snapshot(), &principal.identity, issuer, serial)
     }
 
     /// Returns a counter that increases when a credential that may have admitted agents was removed.
@@ -256,7 +254,7 @@ impl Authenticator {
     ) -> Result<Arc<Principal>, ClientCertificateError> {
         let found = self.certificates.identify(&self.trust.snapshot(), certificate, now)?;
         Ok(Arc::new(Principal {
-            proof: found.proof(),
+            proof: Proof::Certificate { issuer: found.issuer.0, serial: found.serial.as_bytes().into() },
             identity: found.identity,
             audiences: BTreeSet::new(),
             expires: Some(found.not_after),
@@ -359,7 +357,7 @@ impl Authenticator {
     }
 
     fn is_admitted(&self, principal: &Principal) -> bool {
-        self.catalog.load().admits(EnrollingClient::present(principal))
+        self.catalog.load().admits(EnrollingClient::from(principal))
     }
 
     fn check_failure_limit(&self, remote: SocketAddr, now: Instant) -> Result<(), AuthenticationError> {

@@ -1,10 +1,10 @@
 //! Reads the `Authorization` header of a request (RFC 9110 §11.6.2).
 
 use http::{HeaderMap, header::AUTHORIZATION};
-use opamp::identity::SecretDigest;
 use sha2::{Digest as _, Sha256};
 
 use super::error::AuthenticationError;
+use crate::authentication::principal::SecretDigest;
 
 /// Maximum length of the header value. Tokens of ServiceAccounts have about 1 KiB.
 pub(super) const MAX_HEADER_LENGTH: usize = 8 << 10;

@@ -5,12 +5,13 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
-use opamp::identity::{Identity, Principal, Proof};
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use super::error::AuthenticationError;
 use crate::{
+    api::identity::Identity,
+    authentication::principal::{Principal, Proof},
     certificates::{
         key::KeyId,
         pem::{PemError, read_certificates},

@@ -6,9 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use opamp::identity::network_of;
-
 use super::rate::Rate;
+use crate::api::identity::network_of;
 
 /// Ten agents behind one address may have a wrong credential at once. Then one attempt per second is checked. At
 /// this rate, guessing a 64-bit token is hopeless, and guessing a password that is not in a dictionary takes years.

@@ -36,6 +36,7 @@ mod error;
 mod failure_limiter;
 mod fleet_events;
 mod metrics;
+pub mod principal;
 mod rate;
 mod refusal;
 mod secret_watcher;

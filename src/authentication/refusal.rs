@@ -2,7 +2,6 @@
 
 use std::{net::SocketAddr, time::Instant};
 
-use opamp::identity::Identity;
 use opamp_server::ConnectionRefusal;
 
 use super::{
@@ -12,7 +11,7 @@ use super::{
     metrics::{AuthenticationOutcome, Method},
 };
 use crate::{
-    api::enrollment::EnrollmentMethod,
+    api::{enrollment::EnrollmentMethod, identity::Identity},
     fleets::Catalog,
     kubernetes::events::{Severity, Transition},
 };

@@ -13,7 +13,6 @@ use futures::{
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, runtime::watcher::Event};
-use opamp::identity::Principal;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -29,6 +28,7 @@ use crate::{
         FLEET_LABEL,
         enrollment::{ENROLLMENT_TOKEN_TYPE, EnrollmentMethod},
     },
+    authentication::principal::Principal,
     fleets::FleetEntry,
     kubernetes::{ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
 };

@@ -8,7 +8,6 @@ use std::{
 
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
 use kube::{Api, Client, api::PostParams};
-use opamp::identity::{Principal, Proof, SecretDigest};
 use parking_lot::Mutex;
 use tokio::{sync::Mutex as AsyncMutex, time::timeout};
 
@@ -18,7 +17,11 @@ use super::{
     rate::Rate,
     token_claims::{Claims, account, parse_audience},
 };
-use crate::{kubernetes::describe, log_limiter::LogLimiter};
+use crate::{
+    authentication::principal::{Principal, Proof, SecretDigest},
+    kubernetes::describe,
+    log_limiter::LogLimiter,
+};
 
 /// How long a cached answer is used. The API server itself caches valid tokens for 10 s.
 const CACHE_DURATION: Duration = Duration::from_secs(10);
@@ -206,10 +209,10 @@ fn evaluate(status: &TokenReviewStatus, claims: &Claims) -> TokenReviewResult {
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use opamp::identity::Identity;
     use serde_json::json;
 
     use super::*;
+    use crate::api::identity::Identity;
 
     #[test]
     fn token_review_must_return_a_service_account_and_a_valid_audience() {

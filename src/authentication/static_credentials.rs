@@ -9,14 +9,16 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
-use opamp::identity::{Identity, Principal, Proof, SecretDigest};
 
 use super::{
     authorization_header::{MAX_HEADER_LENGTH, PresentedCredential},
     error::AuthenticationError,
     refusal::AuthenticationFailure,
 };
-use crate::api::FLEET_LABEL;
+use crate::{
+    api::{FLEET_LABEL, identity::Identity},
+    authentication::principal::{Principal, Proof, SecretDigest},
+};
 
 /// Minimum length of a token. Shorter tokens could be guessed; 16 random characters have at least 64 bits.
 const MIN_TOKEN_LENGTH: usize = 16;

@@ -3,10 +3,10 @@
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use jiff::Timestamp;
-use opamp::identity::{Audience, Identity};
 use serde::Deserialize;
 
 use super::error::AuthenticationError;
+use crate::api::identity::{Audience, Identity};
 
 /// The audience of tokens for fleets in the ServiceAccount's own namespace, and the prefix of all other audiences.
 const AUDIENCE: &str = "opamp.dev";

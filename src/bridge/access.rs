@@ -5,7 +5,6 @@ use std::{sync::Arc, time::Duration};
 
 use opamp::{
     InstanceUid,
-    identity::{Identity, Principal},
     now::Now,
     session::{self, Channel, Outbound},
 };
@@ -23,7 +22,8 @@ use super::{
 };
 use crate::{
     agent_status::{agent_summary::AgentSummary, queue::Urgency},
-    authentication::audit::AccessOutcome,
+    api::identity::Identity,
+    authentication::{audit::AccessOutcome, principal::Principal},
     certificates::{certificate_secret::Signer, serial::Serial},
     fleets::{Catalog, EnrollingClient},
 };
@@ -84,7 +84,7 @@ impl Bridge {
         local: LocalKnowledge<'_>,
         now: Now,
     ) -> Result<(), AuthorizationError> {
-        match self.evaluate(&self.agent_cache.get(&uid), &connection.principal, uid, local, now) {
+        match self.evaluate(&self.agent_cache.get(&uid), &crate::bridge::principal_of(connection), uid, local, now) {
             // The fleet may be in the middle of a replacement. If the agent has lost its access, `enforce_admission`
             // disconnects it when the catalog changes.
             Err(AuthorizationError::NoAccess(DisconnectReason::NotAdmitted))
@@ -239,7 +239,9 @@ impl Bridge {
     /// credentials. If the agent polled before, the session does not wait for another poll.
     pub(super) fn replace_older_connection(&self, state: &mut AgentState, connection: &Connection, now: Now) {
         let Some(channel) = state.session.liveness().channel() else { return };
-        if channel == Channel::WebSocket(connection.id) || !state.is_replaced_by(&connection.principal) {
+        if channel == Channel::WebSocket(connection.id)
+            || !state.is_replaced_by(&crate::bridge::principal_of(connection))
+        {
             return;
         }
         let Channel::WebSocket(older) = channel else { return state.session.expect_reconnect() };
@@ -301,7 +303,7 @@ impl Bridge {
         let Some(principal) = state.principal().cloned() else { return };
         let owner = &self.settings.owner;
         let objects = self.agent_cache.get(&state.session.uid());
-        let client = EnrollingClient::present(&principal);
+        let client = EnrollingClient::from(&*principal);
         let denial = access_denial(client, &objects, &self.settings.own_namespace, &self.catalog.load());
         if state.set_denial(denial) {
             self.schedule_write(state, Some(Urgency::Configuration));
@@ -333,7 +335,7 @@ impl Bridge {
     pub(super) async fn check_credentials(&self) {
         let open = self.connections.all();
         super::background::in_batches(open, |connection| {
-            if !self.credentials.is_valid(&connection.principal, super::now().wall) {
+            if !self.credentials.is_valid(&crate::bridge::principal_of(&connection), super::now().wall) {
                 connection.close(CloseReason::Revoked);
             }
         })
@@ -366,6 +368,8 @@ pub(super) fn unavailable(uid: InstanceUid, reason: &str, retry_after: Duration)
 fn origin(connection: &Connection) -> SenderOrigin {
     match connection.transport {
         ConnectionTransport::WebSocket => SenderOrigin::WebSocket(connection.id),
-        ConnectionTransport::Http => SenderOrigin::Http(connection.principal.identity.clone(), connection.remote.ip()),
+        ConnectionTransport::Http => {
+            SenderOrigin::Http(crate::bridge::principal_of(connection).identity.clone(), connection.remote.ip())
+        }
     }
 }

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use opamp::offer::{ConfigHash, Offer};
+use opamp::offers::{ConfigHash, Offer};
 
 use super::connection_settings::DesiredConnectionSettings;
 use crate::{

@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
-use opamp::{InstanceUid, identity::Principal, now::Now};
+use opamp::{InstanceUid, now::Now};
 use opamp_server::Connection;
 
 use super::{
@@ -15,7 +15,10 @@ use super::{
 use crate::{
     agent_status::agent_summary::Acceptance,
     api::enrollment::Approval,
-    authentication::audit::{self, AccessDecision, AccessOutcome},
+    authentication::{
+        audit::{self, AccessDecision, AccessOutcome},
+        principal::Principal,
+    },
 };
 
 /// The last logged decision about an agent. It contains digests to save memory, because there is one for each agent.
@@ -74,7 +77,7 @@ impl Bridge {
         reason: &'static str,
         now: Now,
     ) {
-        let decision = access(outcome, uid, &connection.principal, connection.remote, reason);
+        let decision = access(outcome, uid, &crate::bridge::principal_of(connection), connection.remote, reason);
         self.access_log.refused(&decision, now.instant);
     }
 }

@@ -194,17 +194,17 @@ impl ConnectionState {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use opamp::identity::Principal;
     use opamp_server::{ConnectionTransport, Protection};
 
     use super::*;
+    use crate::authentication::principal::Principal;
 
     fn connection(number: u64) -> Arc<Connection> {
         let remote = ([127, 0, 0, 1], 9).into();
         Arc::new(Connection::new(
             ConnectionId::new(number),
             ConnectionTransport::WebSocket,
-            Principal::anonymous().into(),
+            Arc::new(Principal::anonymous()),
             remote,
             Protection::Plain,
         ))

@@ -5,15 +5,14 @@ use std::sync::Arc;
 use futures::{FutureExt as _, future::BoxFuture};
 use http::HeaderMap;
 use jiff::Timestamp;
-use opamp::{
-    InstanceUid,
-    identity::{Identity, Principal},
-    now::Now,
-};
+use opamp::{InstanceUid, now::Now};
 use opamp_server::{ConnectionRefusal, Peer};
 use tokio::sync::watch;
 
-use crate::authentication::Authenticator;
+use crate::{
+    api::identity::Identity,
+    authentication::{Authenticator, principal::Principal},
+};
 
 /// Validates the credentials of clients.
 pub trait CredentialVerifier: Send + Sync + 'static {

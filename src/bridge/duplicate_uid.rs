@@ -1,16 +1,18 @@
 //! Remembers which new instance UIDs were assigned to which clients. A client that still uses its previous instance UID
 //! is told the same new one again. This ends with the first use of the new one (AMB-13).
 
-use opamp::{
-    InstanceUid,
-    identity::Identity,
-    session::{Channel, ConnectionId},
-};
 use std::{
     collections::{HashMap, VecDeque},
     net::IpAddr,
     time::{Duration, Instant},
 };
+
+use opamp::{
+    InstanceUid,
+    session::{Channel, ConnectionId},
+};
+
+use crate::api::identity::Identity;
 
 /// How long an assigned instance UID is remembered.
 const RETENTION: Duration = Duration::from_secs(600);

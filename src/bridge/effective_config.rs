@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use opamp::record::EffectiveConfigSummary;
+use opamp::reports::EffectiveConfigSummary;
 
 use crate::{
     agent_status::agent_view::{EffectiveConfigTextView as TextView, EffectiveConfigView},

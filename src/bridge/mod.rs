@@ -39,6 +39,8 @@ mod tests;
 
 use std::{sync::Arc, time::Duration};
 
+use crate::authentication::principal::Principal;
+
 pub use connection_settings::SubmitCertificateRequest;
 pub use credential_verifier::CredentialVerifier;
 pub use metrics::SessionMetrics;
@@ -345,6 +347,11 @@ impl Bridge {
 /// (AMB-44).
 fn retry_after() -> Duration {
     Duration::from_secs(30) + Duration::from_millis(rand::random_range(0..30_000))
+}
+
+#[expect(clippy::expect_used, reason = "`Bridge::authenticate` returns only this type")]
+fn principal_of(connection: &Connection) -> Arc<Principal> {
+    connection.client().expect("a principal")
 }
 
 /// Returns the channel of a connection. All HTTP requests share one channel.

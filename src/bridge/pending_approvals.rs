@@ -109,8 +109,6 @@ impl Bridge {
 
 #[cfg(test)]
 mod tests {
-    use opamp::identity::Identity;
-
     use super::*;
 
     fn agent(number: u8) -> InstanceUid {
@@ -120,8 +118,7 @@ mod tests {
     /// Reserves a slot for an agent with the enrollment token of the fleet `token`. `shown` agents of other clients
     /// already wait.
     fn enter_by(room: &mut PendingApprovals, token: &str, number: u8, namespace: &str, shown: usize) -> bool {
-        let identity = Identity::EnrollmentToken { namespace: namespace.into(), fleet: Some(token.into()) };
-        let client = ShareKey::of(&identity, [10, 0, 0, 1].into());
+        let client = ShareKey::of(&format!("{namespace}/{token}"), Some(namespace));
         room.reserve(agent(number), namespace, client, ShareUsage { client: 0, namespace: shown })
     }
 

@@ -11,15 +11,15 @@ use http::request::Parts;
 use opamp::{
     InstanceUid,
     heartbeat::Heartbeat,
-    identity::Principal,
     inbound::{Inbound, decode},
     now::Now,
-    offer::Offer,
+    offers::Offer,
     session::{self, Channel, Outbound},
-    shares::ShareKey,
     violation::Violation,
 };
-use opamp_server::{Agents, Connection, ConnectionAction, ConnectionRefusal, ConnectionTransport, Exchange, Peer};
+use opamp_server::{
+    Agents, AuthenticatedClient, Connection, ConnectionAction, ConnectionRefusal, ConnectionTransport, Exchange, Peer,
+};
 
 use super::{
     Bridge,
@@ -41,8 +41,8 @@ impl Agents for Bridge {
         &'a self,
         request: &'a Parts,
         peer: &'a Peer,
-    ) -> BoxFuture<'a, Result<Arc<Principal>, ConnectionRefusal>> {
-        self.credentials.authenticate(&request.headers, peer, now())
+    ) -> BoxFuture<'a, Result<Arc<dyn AuthenticatedClient>, ConnectionRefusal>> {
+        Box::pin(async { Ok(self.credentials.authenticate(&request.headers, peer, now()).await? as _) })
     }
 
     fn heartbeat(&self, connection: &Connection, payload: &[u8], now: Now) -> Option<InstanceUid> {
@@ -143,7 +143,7 @@ impl Bridge {
         self.confirm_new_uid(uid);
         let result = self.sessions.update_or_create(
             uid,
-            ShareKey::of(&connection.principal.identity, connection.remote.ip()),
+            crate::bridge::principal_of(connection).share_key(connection.remote.ip()),
             || AgentState::new(uid, &self.agent_cache.get(&uid), self.settings.http_silence),
             |state| -> Result<_, AuthorizationError> {
                 if state.previous_uid_until.take_if(|until| *until <= now.instant).is_some() {
@@ -153,7 +153,7 @@ impl Bridge {
                 // Decide while the session is locked, so that a change of the cache at the same time finds the admitted
                 // client.
                 self.authorize(connection, uid, registration, state.local_knowledge(), now)?;
-                self.restore_previous_uid(state, &connection.principal.identity, now);
+                self.restore_previous_uid(state, &crate::bridge::principal_of(connection).identity, now);
                 state.set_denial(None);
                 self.replace_older_connection(state, connection, now);
                 let reply = self.answer_admitted(state, connection, inbound, now);

@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use opamp::{InstanceUid, identity::Identity};
+use opamp::InstanceUid;
+
+use crate::api::identity::Identity;
 
 const SCHEME: &str = "opamp://";
 

@@ -4,7 +4,6 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use jiff::Timestamp;
-use opamp::identity::{Identity, Proof};
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
@@ -14,6 +13,7 @@ use super::{
     serial::Serial,
     x509::{CertificateFields, CertificateRole},
 };
+use crate::api::identity::Identity;
 
 /// `id-kp-clientAuth`, 1.3.6.1.5.5.7.3.2. A client certificate must have this extended key usage (RFC 5280 §4.2.1.12).
 const CLIENT_AUTHENTICATION: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
@@ -66,13 +66,6 @@ pub struct VerifiedClientCertificate {
     pub not_before: Timestamp,
     /// The end of the validity period.
     pub not_after: Timestamp,
-}
-
-impl VerifiedClientCertificate {
-    /// Returns the proof by which the holder is authenticated.
-    pub fn proof(&self) -> Proof {
-        Proof::Certificate { issuer: self.issuer.0, serial: self.serial.as_bytes().into() }
-    }
 }
 
 #[derive(Clone, Debug)]

@@ -11,7 +11,6 @@ use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, ResourceExt as _, runtime::watcher::Event};
-use opamp::identity::Identity;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
@@ -25,7 +24,10 @@ use super::{
     serial::Serial,
     x509::saturating_add,
 };
-use crate::kubernetes::{WatchClient, watch_config};
+use crate::{
+    api::identity::Identity,
+    kubernetes::{WatchClient, watch_config},
+};
 
 /// The names of the two watched ConfigMaps.
 const OBJECTS: [&str; 2] = [CA_NAME, REVOCATIONS_NAME];

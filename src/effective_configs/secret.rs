@@ -12,7 +12,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
 use kube::{Resource, ResourceExt, core::PartialObjectMeta};
-use opamp::{normalise::EffectiveConfigText, offer::ConfigHash};
+use opamp::{offers::ConfigHash, reports::EffectiveConfigText};
 
 use super::redaction::{redact, scrub};
 use crate::{

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Client, core::PartialObjectMeta};
-use opamp::{InstanceUid, normalise::EffectiveConfigText};
+use opamp::{InstanceUid, reports::EffectiveConfigText};
 use opamp_server::now;
 use parking_lot::Mutex;
 use tokio::{

@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
-use opamp::{InstanceUid, offer::Offer, record::Attributes};
+use opamp::{InstanceUid, offers::Offer, reports::Attributes};
 
 use super::{
     fleet::{EnrollingClient, FleetEntry, Offering, Policy},
@@ -208,7 +208,6 @@ mod tests {
     use std::collections::BTreeMap;
 
     use jiff::Timestamp;
-    use opamp::identity::Identity;
     use proptest::prelude::*;
 
     use super::*;
@@ -216,6 +215,7 @@ mod tests {
         api::{
             agent_fleet::EffectiveConfigDetail,
             enrollment::{Enrollment, EnrollmentMethod},
+            identity::Identity,
             remote_config::{ConfigFormat, TemplateMode},
             selector::AttributeSelector,
         },

@@ -4,11 +4,7 @@ use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
 use jiff::Timestamp;
 use kube::ResourceExt;
-use opamp::{
-    InstanceUid,
-    identity::{Audience, Identity, Principal},
-    record::Attributes,
-};
+use opamp::{InstanceUid, reports::Attributes};
 
 use super::{
     offers::remote_config::LoadedRevision,
@@ -18,6 +14,7 @@ use crate::{
     api::{
         agent_fleet::{AgentFleet, EffectiveConfigDetail},
         enrollment::{Enrollment, EnrollmentMethod},
+        identity::{Audience, Identity},
         selector::AttributeSelector,
     },
     revisions::{credentials::Credentials, revision::SecretContent, secret_redactor::SecretRedactor},
@@ -77,12 +74,6 @@ pub struct EnrollingClient<'a> {
 }
 
 impl<'a> EnrollingClient<'a> {
-    /// Describes a connected client.
-    #[must_use]
-    pub fn present(principal: &'a Principal) -> Self {
-        Self { identity: &principal.identity, audiences: Some(&principal.audiences) }
-    }
-
     /// Describes a disconnected agent by the identity in its Agent object.
     #[must_use]
     pub fn recorded(identity: &'a Identity) -> Self {

@@ -11,7 +11,7 @@
 //! | [`LoadedRevision`] | such a revision, read from its Secret, with compiled templates |
 //! | [`Offering`](fleet::Offering) | what a fleet offers: its current revision and its update, once both are loaded |
 //! | [`Assignment`] | the fleet of one agent, and what the agent gets from it |
-//! | [`Offer`](opamp::offer::Offer) | the content for one agent, encoded once and shared by all agents with the same files |
+//! | [`Offer`](opamp::offers::Offer) | the content for one agent, encoded once and shared by all agents with the same files |
 
 pub mod assignment;
 pub mod fleet;

@@ -11,7 +11,7 @@ use kube::{
     Client,
     runtime::events::{Event, Recorder, Reporter},
 };
-use opamp::normalise::shorten;
+use opamp::text::shorten;
 use tokio::time::timeout;
 
 use super::describe;

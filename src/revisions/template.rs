@@ -6,7 +6,7 @@ use std::{
 };
 
 use minijinja::{AutoEscape, Environment, ErrorKind, UndefinedBehavior, Value, syntax::SyntaxConfig};
-use opamp::{InstanceUid, record::Attributes};
+use opamp::{InstanceUid, reports::Attributes};
 
 use super::yaml::Quoting;
 

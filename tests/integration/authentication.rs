@@ -4,10 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use kube::{Client, Config};
-use opamp::identity::Principal;
 use opamp_operator::{
     api::agent_fleet::AgentFleet,
-    authentication::Authenticator,
+    authentication::{Authenticator, principal::Principal},
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
     fleets::{CatalogHandle, FleetEntry, Policy, fleet::Offering},
     kubernetes::{Scope, WatchClient, client_without_retry, events::Publisher},

@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use opamp::{InstanceUid, identity::Principal, now::Now, session::Outbound, violation::Violation};
+use opamp::{InstanceUid, now::Now, session::Outbound, violation::Violation};
 
 use super::{
-    connection::{CloseReason, Connection},
+    connection::{AuthenticatedClient, CloseReason, Connection},
     peer::Peer,
 };
 
@@ -26,7 +26,7 @@ pub trait Agents: Send + Sync + 'static {
         &'a self,
         request: &'a http::request::Parts,
         peer: &'a Peer,
-    ) -> BoxFuture<'a, Result<Arc<Principal>, ConnectionRefusal>>;
+    ) -> BoxFuture<'a, Result<Arc<dyn AuthenticatedClient>, ConnectionRefusal>>;
 
     /// Handles a heartbeat that reports no changes, and returns the instance UID for the acknowledgement.
     ///

@@ -1,15 +1,16 @@
 //! A connection, and the signals that other tasks send to it.
 
 use std::{
+    any::Any,
     fmt,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
 
-use opamp::{identity::Principal, session::ConnectionId};
+use opamp::{session::ConnectionId, shares::ShareKey};
 use tokio::sync::{Notify, SetOnce};
 
 use super::peer::Protection;
@@ -32,6 +33,12 @@ impl fmt::Display for ConnectionTransport {
     }
 }
 
+/// The result of [`super::Agents::authenticate`]. The server stores it in the [`Connection`] without knowing its type.
+pub trait AuthenticatedClient: Any + fmt::Debug + Send + Sync {
+    /// Returns the key under which the connections of this client count towards the server's limits.
+    fn share_key(&self, address: IpAddr) -> ShareKey;
+}
+
 /// One WebSocket, or one HTTP request.
 ///
 /// Any task may call the methods. They set a flag and wake the task of the connection, without a channel or a lock.
@@ -42,8 +49,7 @@ pub struct Connection {
     pub id: ConnectionId,
     /// The transport.
     pub transport: ConnectionTransport,
-    /// The authenticated client.
-    pub principal: Arc<Principal>,
+    client: Arc<dyn AuthenticatedClient>,
     /// The client's address, or that of a proxy or a NAT gateway.
     pub remote: SocketAddr,
     /// How the connection to the listener is protected.
@@ -65,11 +71,16 @@ impl Connection {
     pub fn new(
         id: ConnectionId,
         transport: ConnectionTransport,
-        principal: Arc<Principal>,
+        client: Arc<dyn AuthenticatedClient>,
         remote: SocketAddr,
         protection: Protection,
     ) -> Self {
-        Self { id, transport, principal, remote, protection, signals: ConnectionSignals::default() }
+        Self { id, transport, client, remote, protection, signals: ConnectionSignals::default() }
+    }
+
+    /// Returns the client that [`super::Agents::authenticate`] returned. `None` if it has another type.
+    pub fn client<C: AuthenticatedClient>(&self) -> Option<Arc<C>> {
+        (Arc::clone(&self.client) as Arc<dyn Any + Send + Sync>).downcast().ok()
     }
 
     /// Makes the server call [`super::Agents::pending_messages`] soon.

@@ -38,7 +38,7 @@ mod tls;
 mod websocket;
 
 pub use agents::{Agents, ConnectionAction, ConnectionRefusal, Exchange};
-pub use connection::{CloseReason, Connection, ConnectionTransport};
+pub use connection::{AuthenticatedClient, CloseReason, Connection, ConnectionTransport};
 pub use descriptors::{DescriptorError, raise_descriptor_limit};
 pub use endpoint::Endpoint;
 pub use limits::Limits;

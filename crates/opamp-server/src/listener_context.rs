@@ -10,7 +10,7 @@ use std::{
 
 use http::request::Parts;
 use jiff::Timestamp;
-use opamp::{identity::Principal, now::Now, session::ConnectionId};
+use opamp::{now::Now, session::ConnectionId};
 use rand::RngExt;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::task::TaskTracker;
@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use super::{
     admission::Admission,
     agents::{Agents, ConnectionRefusal},
-    connection::{Connection, ConnectionTransport},
+    connection::{AuthenticatedClient, Connection, ConnectionTransport},
     drain::Drain,
     endpoint::Endpoint,
     http::coding::MAX_COMPRESSIONS,
@@ -79,15 +79,19 @@ impl ListenerContext {
     pub fn connection(
         &self,
         transport: ConnectionTransport,
-        principal: Arc<Principal>,
+        client: Arc<dyn AuthenticatedClient>,
         peer: &Peer,
     ) -> Arc<Connection> {
         let id = ConnectionId::new(self.next_connection_id.fetch_add(1, Ordering::Relaxed));
-        Arc::new(Connection::new(id, transport, principal, peer.address, peer.protection))
+        Arc::new(Connection::new(id, transport, client, peer.address, peer.protection))
     }
 
     /// Authenticates a request within [`Limits::authentication_timeout`] (AUTH-02).
-    pub async fn authenticate(&self, request: &Parts, peer: &Peer) -> Result<Arc<Principal>, ConnectionRefusal> {
+    pub async fn authenticate(
+        &self,
+        request: &Parts,
+        peer: &Peer,
+    ) -> Result<Arc<dyn AuthenticatedClient>, ConnectionRefusal> {
         timeout(self.limits.authentication_timeout, self.agents.authenticate(request, peer))
             .await
             .unwrap_or(Err(ConnectionRefusal::Unavailable { message: "authentication timed out" }))

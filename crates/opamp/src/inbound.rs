@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use prost::Message;
 
-use super::{InstanceUid, messages::AgentToServer, normalise::truncate, violation::Violation};
+use super::{InstanceUid, messages::AgentToServer, text::truncate, violation::Violation};
 
 /// Maximum length of a decoder error in bytes. The error names every message on the path to the fault and can get long.
 const DETAIL_LIMIT: usize = 256;

@@ -1,25 +1,23 @@
 //! The OpAMP protocol: messages, framing, hashes and [`session`], the state machine for the conversation with one
 //! agent.
 //!
-//! This crate does no I/O and does not depend on `async` or Kubernetes. Callers pass in the time, the sender's identity
-//! and the offer.
+//! This crate does no I/O and does not depend on `async` or Kubernetes. Callers pass in the time and the offer.
 
 pub mod backoff;
 pub mod capabilities;
-pub mod connection_settings;
+mod channel;
 pub mod frame;
 pub mod heartbeat;
-pub mod identity;
 pub mod inbound;
 pub mod instance_uid;
-pub mod normalise;
 pub mod now;
-pub mod offer;
-pub mod record;
+pub mod offers;
+pub mod reports;
 pub mod session;
 pub mod shares;
 #[cfg(test)]
 mod tests;
+pub mod text;
 pub mod violation;
 
 /// The messages generated from `proto/opamp/v1`.

@@ -3,11 +3,8 @@
 use std::{
     collections::HashMap,
     hash::{BuildHasher as _, RandomState},
-    net::IpAddr,
     sync::LazyLock,
 };
-
-use super::identity::Identity;
 
 /// One client may use up to 90 % of the slots that other clients do not use.
 const CLIENT_SHARE: usize = 9;
@@ -17,7 +14,7 @@ const NAMESPACE_SHARE: usize = 99;
 /// The number of slots that a client and its namespace hold.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct ShareUsage {
-    /// Slots of the client, which is a credential or an address without a credential ([`Identity::client_key`]).
+    /// Slots of the client, for example a credential or an address.
     pub client: usize,
     /// Slots of all clients in the namespace.
     pub namespace: usize,
@@ -39,15 +36,12 @@ pub struct ShareKey {
 }
 
 impl ShareKey {
-    /// Returns the key for a client with this identity and address.
+    /// Returns the key for a client with this name. A namespace is a group of clients, such as a tenant.
     #[must_use]
-    pub fn of(identity: &Identity, address: IpAddr) -> Self {
+    pub fn of(client: &str, namespace: Option<&str>) -> Self {
         // Use a random seed, because clients can choose their addresses.
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        Self {
-            client: HASHER.hash_one(identity.client_key(address)),
-            namespace: HASHER.hash_one(("namespace", identity.namespace())),
-        }
+        Self { client: HASHER.hash_one(client), namespace: HASHER.hash_one(("namespace", namespace)) }
     }
 }
 
@@ -80,24 +74,24 @@ impl FairShares {
 
     /// Returns the number of slots that the client holds.
     #[must_use]
-    pub fn used_by(&self, counted: ShareKey) -> usize {
-        self.used_by_key.get(&counted.client).copied().unwrap_or_default()
+    pub fn used_by(&self, share: ShareKey) -> usize {
+        self.used_by_key.get(&share.client).copied().unwrap_or_default()
     }
 
     /// Returns whether the client may take another slot.
     #[must_use]
-    pub fn may_acquire(&self, counted: ShareKey) -> bool {
-        let namespace = self.used_by_key.get(&counted.namespace).copied().unwrap_or_default();
-        ShareUsage { client: self.used_by(counted), namespace }.may_grow(self.limit.saturating_sub(self.taken))
+    pub fn may_acquire(&self, share: ShareKey) -> bool {
+        let namespace = self.used_by_key.get(&share.namespace).copied().unwrap_or_default();
+        ShareUsage { client: self.used_by(share), namespace }.may_grow(self.limit.saturating_sub(self.taken))
     }
 
     /// Takes a slot for the client. Returns `false` if the client may not have another one.
     #[must_use]
-    pub fn acquire(&mut self, counted: ShareKey) -> bool {
-        let may_enter = self.may_acquire(counted);
+    pub fn acquire(&mut self, share: ShareKey) -> bool {
+        let may_enter = self.may_acquire(share);
         if may_enter {
             self.taken += 1;
-            for key in [counted.client, counted.namespace] {
+            for key in [share.client, share.namespace] {
                 *self.used_by_key.entry(key).or_default() += 1;
             }
         }
@@ -105,9 +99,9 @@ impl FairShares {
     }
 
     /// Releases a slot that [`Self::acquire`] took.
-    pub fn release(&mut self, counted: ShareKey) {
+    pub fn release(&mut self, share: ShareKey) {
         self.taken -= 1;
-        for key in [counted.client, counted.namespace] {
+        for key in [share.client, share.namespace] {
             if let Some(count) = self.used_by_key.get_mut(&key) {
                 *count -= 1;
                 if *count == 0 {
@@ -123,22 +117,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fair_shares_count_by_credential_or_by_anonymous_address() {
-        let token = |fleet: &str| Identity::EnrollmentToken { namespace: "shop".into(), fleet: Some(fleet.into()) };
-        let counted = |identity: &Identity, host: u8| ShareKey::of(identity, [10, 0, 0, host].into());
+    fn released_slots_leave_no_entries() {
+        let (greedy, other) = (ShareKey::of("a", Some("shop")), ShareKey::of("b", Some("shop")));
         let mut shares = FairShares::new(100);
-        for (case, greedy, other) in [
-            ("two tokens at one address", counted(&token("a"), 1), counted(&token("b"), 1)),
-            ("two addresses without a credential", counted(&Identity::Anonymous, 1), counted(&Identity::Anonymous, 2)),
-        ] {
-            let places = (0..100).take_while(|_| shares.acquire(greedy)).count();
-            assert_eq!((places, shares.used_by(greedy)), (90, 90), "{case}");
-            assert!(shares.acquire(other), "{case}");
-            (0..places).for_each(|_| shares.release(greedy));
-            shares.release(other);
-            assert_eq!((shares.taken(), shares.used_by_key.len()), (0, 0), "{case}");
-        }
-        assert_eq!(counted(&token("a"), 1), counted(&token("a"), 2), "a credential is one client everywhere");
+        let slots = (0..100).take_while(|_| shares.acquire(greedy)).count();
+        assert_eq!((slots, shares.used_by(greedy)), (90, 90));
+        assert!(shares.acquire(other));
+        (0..slots).for_each(|_| shares.release(greedy));
+        shares.release(other);
+        assert_eq!((shares.taken(), shares.used_by_key.len()), (0, 0));
     }
 
     /// Returns how many slots a client gets if it takes as many as it can.

@@ -7,9 +7,11 @@ use std::{net::SocketAddr, sync::Arc};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 use kube::Resource;
-use opamp::{InstanceUid, identity::Identity, normalise::shorten, offer::ConnectionSettingsHash};
+use opamp::{InstanceUid, offers::ConnectionSettingsHash, text::shorten};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+use crate::api::identity::Identity;
 
 pub(super) use self::interner::Interner;
 use super::encoding::parse_hex;

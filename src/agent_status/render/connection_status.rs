@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use opamp::{
     messages::AgentCapabilities as Capability,
-    normalise::{ERROR_LIMIT, shorten},
-    record::AgentRecord,
+    reports::AgentRecord,
+    text::{ERROR_LIMIT, shorten},
 };
 
 use super::failed_offer;
@@ -98,8 +98,8 @@ pub(super) fn certificate(view: &AgentView, previous: &AgentStatus, now: Timesta
 mod tests {
     use jiff::ToSpan as _;
     use opamp::{
-        offer::ConnectionSettingsHash,
-        record::{FailedOffer, OfferReport, OfferState},
+        offers::ConnectionSettingsHash,
+        reports::{FailedOffer, OfferReport, OfferState},
     };
 
     use super::*;

@@ -9,8 +9,8 @@ mod connection_status;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use opamp::{
-    normalise::shorten,
-    record::{AgentRecord, FailedOffer, Health, OfferReport, OfferState},
+    reports::{AgentRecord, FailedOffer, Health, OfferReport, OfferState},
+    text::shorten,
 };
 
 use self::connection_status::{certificate, connection_settings};

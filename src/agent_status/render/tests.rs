@@ -2,8 +2,8 @@ use jiff::ToSpan as _;
 use opamp::{
     capabilities::CapabilitySet,
     messages::AgentCapabilities as Capability,
-    offer::ConnectionSettingsHash,
-    record::{Attributes, ComponentsSummary, EffectiveConfigSummary, OfferReport, OfferState, UnhealthyComponent},
+    offers::ConnectionSettingsHash,
+    reports::{Attributes, ComponentsSummary, EffectiveConfigSummary, OfferReport, OfferState, UnhealthyComponent},
 };
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use opamp::record::Health;
+use opamp::reports::Health;
 use serde_json::json;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use opamp::record::{FailedOffer, Health};
+use opamp::reports::{FailedOffer, Health};
 use serde_json::json;
 
 use super::{

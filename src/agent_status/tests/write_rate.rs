@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use opamp::record::Health;
+use opamp::reports::Health;
 use opamp_server::now;
 
 use super::{

@@ -10,7 +10,6 @@ use std::{io, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
-use opamp::identity::Principal;
 use opamp_server::{ConnectionRefusal, Peer, Protection, now};
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
@@ -25,6 +24,7 @@ use self::api_server::ApiServer;
 use super::{Authenticator, token_claims::tests::token as jwt};
 use crate::{
     api::agent_fleet::AgentFleet,
+    authentication::principal::Principal,
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
     fleets::{AnonymousNamespaces, CatalogHandle, FleetEntry, Policy, fleet::Offering},
     kubernetes::{Scope, events::Publisher},

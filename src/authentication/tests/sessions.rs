@@ -3,12 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
-use opamp::{InstanceUid, identity::Principal};
+use opamp::InstanceUid;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{TOKEN, TestAuthenticator, account_token, bearer, certificates::Ca, fleet, secret, token_secret, visitor};
-use crate::api::FLEET_LABEL;
+use crate::{api::FLEET_LABEL, authentication::principal::Principal};
 
 fn edge(client_cas: &Value) -> Value {
     json!({"methods": ["ClientCertificate", "EnrollmentToken", "Basic", "ServiceAccount"], "clientCAs": client_cas})

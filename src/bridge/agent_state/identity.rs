@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Instant};
 
-use opamp::identity::{Identity, Principal, Proof};
 use opamp_server::Connection;
 
 use super::{
@@ -15,7 +14,8 @@ use crate::{
         encoding::hex,
         render::Owner,
     },
-    api::agent::Access,
+    api::{agent::Access, identity::Identity},
+    authentication::principal::{Principal, Proof},
     fleets::{Catalog, FleetEntry},
 };
 
@@ -34,7 +34,7 @@ impl AgentState {
     /// Records the client of the connection that the agent uses. Returns whether it has another identity than before,
     /// or whether its identity was only assumed. If only the credential was renewed, returns false.
     pub(in crate::bridge) fn set_client(&mut self, connection: &Connection) -> bool {
-        let principal = Arc::clone(&connection.principal);
+        let principal = Arc::clone(&crate::bridge::principal_of(connection));
         let is_same = |previous: &AgentPeer| {
             (&previous.principal.identity, &previous.principal.audiences) == (&principal.identity, &principal.audiences)
         };

@@ -13,13 +13,14 @@ use std::{
 use jiff::Timestamp;
 use opamp::{
     InstanceUid,
-    identity::{Identity, Principal},
     now::Now,
-    offer::{CertificateRequests, ConfigHash, ConnectionSettingsHash, Offer},
-    record::{FailedOffer, OfferState},
+    offers::{CertificateRequests, ConfigHash, ConnectionSettingsHash, Offer},
+    reports::{FailedOffer, OfferState},
     session::{Channel, Liveness, RestoredState, Session},
     shares::ShareKey,
 };
+
+use crate::{api::identity::Identity, authentication::principal::Principal};
 
 pub(super) use self::identity::AgentObjectWait;
 use super::{
@@ -221,7 +222,7 @@ impl AgentState {
             uid: self.session.uid(),
             client: self.client.as_ref().map_or_else(
                 || EnrollingClient::recorded(&Identity::Anonymous),
-                |peer| EnrollingClient::present(&peer.principal),
+                |peer| EnrollingClient::from(&*peer.principal),
             ),
             attributes: self.session.record().description.as_ref(),
             namespace: self.object.as_deref().map(|object| &*object.namespace),

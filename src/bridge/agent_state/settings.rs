@@ -1,8 +1,8 @@
 //! The connection settings of an agent.
 
 use opamp::{
-    connection_settings::{Recipient, Transport},
     now::Now,
+    offers::connection_settings::{Recipient, Transport},
 };
 
 use super::{

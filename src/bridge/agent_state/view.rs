@@ -1,10 +1,7 @@
 //! The view of an agent from which the writer renders its status.
 
 use jiff::Timestamp;
-use opamp::{
-    identity::Proof,
-    session::{Channel, Liveness, SessionEnd},
-};
+use opamp::session::{Channel, Liveness, SessionEnd};
 
 use super::{AgentObjectWait, AgentState};
 use crate::{
@@ -17,6 +14,7 @@ use crate::{
         encoding::hex,
     },
     api::agent::AgentTransport as ShownTransport,
+    authentication::principal::Proof,
 };
 
 impl AgentState {

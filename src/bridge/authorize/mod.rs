@@ -7,10 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use jiff::{SignedDuration, Timestamp};
-use opamp::{
-    InstanceUid,
-    identity::{Identity, Principal},
-};
+use opamp::InstanceUid;
 
 use super::{access::DisconnectReason, status_owner::is_written_by};
 use crate::{
@@ -18,7 +15,8 @@ use crate::{
         agent_summary::{Acceptance, AgentSummary},
         render::Owner,
     },
-    api::{agent::Access, enrollment::Approval},
+    api::{agent::Access, enrollment::Approval, identity::Identity},
+    authentication::principal::Principal,
     fleets::{Catalog, EnrollingClient, FleetEntry},
 };
 
@@ -104,7 +102,7 @@ impl AgentAccessDenial {
 impl AuthorizationRequest<'_> {
     /// Decides whether the session may process the client's message. The first matching rule applies.
     pub(super) fn decide(&self) -> Result<(), AuthorizationError> {
-        let who = EnrollingClient::present(self.principal);
+        let who = EnrollingClient::from(self.principal);
         if let Some(denial) = access_denial(who, self.objects, self.own_namespace, self.catalog) {
             return Err(AuthorizationError::NoAccess(DisconnectReason::AccessDenied(denial)));
         }
@@ -131,7 +129,7 @@ impl AuthorizationRequest<'_> {
         if self.has_valid_certificate() && !(is_holder && is_its_own) {
             return Err(UidConflict::CertificateInUse);
         }
-        let client = EnrollingClient::present(self.principal);
+        let client = EnrollingClient::from(self.principal);
         if is_holder || holder.is_none_or(|holder| holder.can_be_reenrolled_by(client, self.catalog)) {
             Ok(())
         } else {

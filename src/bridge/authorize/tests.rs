@@ -1,10 +1,10 @@
-use opamp::identity::{Audience, Proof};
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
     agent_status::agent_cache::AgentCache,
-    api::agent_fleet::AgentFleet,
+    api::{agent_fleet::AgentFleet, identity::Audience},
+    authentication::principal::Proof,
     fleets::{AnonymousNamespaces, Policy, fleet::Offering},
 };
 

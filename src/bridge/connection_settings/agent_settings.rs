@@ -11,10 +11,9 @@ use bytes::Bytes;
 use http::Uri;
 use opamp::{
     InstanceUid,
-    connection_settings::Recipient,
     messages::AgentCapabilities as Capability,
     now::Now,
-    offer::{CertificateRequests, ConnectionSettingsHash, ConnectionSettingsOffer},
+    offers::{CertificateRequests, ConnectionSettingsHash, ConnectionSettingsOffer, connection_settings::Recipient},
 };
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;

@@ -3,9 +3,11 @@
 use std::{error::Error, sync::Arc};
 
 use opamp::{
-    connection_settings::{Certificate, Confidential, OpampSettings, OpampTlsSettings, Recipient, Verification},
     messages::AgentCapabilities as Capability,
-    offer::ConnectionSettingsOffer,
+    offers::{
+        ConnectionSettingsOffer,
+        connection_settings::{Certificate, Confidential, OpampSettings, OpampTlsSettings, Recipient, Verification},
+    },
 };
 
 use crate::{
@@ -95,8 +97,8 @@ mod tests {
     use opamp::{
         InstanceUid,
         capabilities::CapabilitySet,
-        connection_settings::Transport,
         messages::{OpAmpConnectionSettings, ServerToAgent},
+        offers::connection_settings::Transport,
     };
     use prost::Message as _;
 

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use opamp::{
-    identity::Audience,
-    messages::{RemoteConfigStatuses, ServerToAgent},
-};
+use opamp::messages::{RemoteConfigStatuses, ServerToAgent};
 use serde_json::json;
 
 use super::{
@@ -14,7 +11,10 @@ use super::{
 };
 use crate::{
     agent_status::tests::api_server::ApiServer,
-    api::condition::{ConditionType, find},
+    api::{
+        condition::{ConditionType, find},
+        identity::Audience,
+    },
     fleets::FleetEntry,
 };
 

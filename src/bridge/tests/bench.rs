@@ -12,7 +12,6 @@ use std::{
 use bytes::Bytes;
 use opamp::{
     InstanceUid,
-    identity::Principal,
     messages::{
         AgentCapabilities as Capability, AgentDescription, AgentDisconnect, AgentToServer, AnyValue, ComponentHealth,
         KeyValue, RemoteConfigStatus, RemoteConfigStatuses, ServerToAgent, any_value,
@@ -25,6 +24,8 @@ use opamp_server::{
 use prost::Message;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
+
+use crate::authentication::principal::Principal;
 
 pub(super) use super::fleets::fleet;
 use super::{certificate_authority::FakeSubmitter, credentials::FakeCredentials};
@@ -259,7 +260,7 @@ fn connection(id: ConnectionId, transport: ConnectionTransport, principal: &Prin
     Arc::new(Connection::new(
         id,
         transport,
-        principal.clone().into(),
+        Arc::new(principal.clone()),
         ([10, 0, 0, 7], 40_000).into(),
         Protection::Plain,
     ))

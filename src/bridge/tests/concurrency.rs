@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, thread, time::Duration};
 
-use opamp::{InstanceUid, identity::Principal, messages::RemoteConfigStatuses as State, session::ConnectionId};
+use opamp::{InstanceUid, messages::RemoteConfigStatuses as State, session::ConnectionId};
 use opamp_server::{Agents as _, Connection, ConnectionTransport, Protection, now};
 use prost::Message as _;
 use serde_json::json;
@@ -11,6 +11,7 @@ use super::bench::{Agent, Replica, advance, fleet, namespace_of};
 use crate::{
     agent_status::{queue::Urgency, writer::AgentViews as _},
     api::condition::ConditionType,
+    authentication::principal::Principal,
     bridge::Bridge,
 };
 
@@ -53,7 +54,7 @@ fn disturb(bridge: &Bridge, uids: &[InstanceUid], number: u64) {
         let transport = if round % 3 == 0 { ConnectionTransport::Http } else { ConnectionTransport::WebSocket };
         let remote = ([10, 0, 0, 7], 40_000).into();
         let connection =
-            Arc::new(Connection::new(id, transport, Principal::anonymous().into(), remote, Protection::Plain));
+            Arc::new(Connection::new(id, transport, Arc::new(Principal::anonymous()), remote, Protection::Plain));
         for uid in uids {
             let mut agent = Agent::of(*uid);
             for message in [agent.report(), agent.about(b"x", State::Failed, "no"), agent.heartbeat()] {

@@ -7,7 +7,6 @@ use http::HeaderMap;
 use jiff::{Timestamp, ToSpan as _};
 use opamp::{
     InstanceUid,
-    identity::{Audience, Identity, Principal, Proof, SecretDigest},
     messages::{RetryInfo, ServerToAgent, server_error_response::Details},
     now::Now,
 };
@@ -18,7 +17,11 @@ use tokio::sync::watch;
 
 use super::bench::{Replica, fleet, namespace_of};
 use crate::{
-    api::enrollment::{Approval, EnrollmentMethod},
+    api::{
+        enrollment::{Approval, EnrollmentMethod},
+        identity::{Audience, Identity},
+    },
+    authentication::principal::{Principal, Proof, SecretDigest},
     bridge::CredentialVerifier,
     fleets::FleetEntry,
 };

@@ -8,7 +8,6 @@ use std::{
 
 use opamp::{
     InstanceUid,
-    identity::Principal,
     messages::{
         AgentCapabilities, AgentConfigFile, AgentConfigMap, AgentDescription, AgentToServer, EffectiveConfig,
         ServerToAgent, ServerToAgentFlags,
@@ -29,6 +28,7 @@ use crate::{
         writer::{AgentViews as _, StatusWriter, WriterLimits},
     },
     api::{agent::NotStored, agent_fleet::AgentFleet},
+    authentication::principal::Principal,
     bridge::{Bridge, BridgeDependencies, BridgeSettings, SessionMetrics},
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
     effective_configs::{self, EffectiveConfigStorageResult, Store, StoreObserver as _},
@@ -82,7 +82,8 @@ impl Bench {
         let bridge = Bridge::new(settings, dependencies, SessionMetrics::default());
         let remote = ([127, 0, 0, 1], 9).into();
         let (id, transport) = (ConnectionId::new(1), ConnectionTransport::WebSocket);
-        let socket = Arc::new(Connection::new(id, transport, Principal::anonymous().into(), remote, Protection::Plain));
+        let socket =
+            Arc::new(Connection::new(id, transport, Arc::new(Principal::anonymous()), remote, Protection::Plain));
         Self { bridge, catalog, texts, socket, uid: InstanceUid::generate(), spoken: 0 }
     }
 

@@ -5,12 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use jiff::{Timestamp, ToSpan as _};
 use kube::{ResourceExt as _, runtime::watcher::Event};
-use opamp::{
-    identity::{Principal, Proof},
-    messages::{
-        AgentToServer, CertificateRequest, ConnectionSettingsRequest, ConnectionSettingsStatuses as State,
-        OpAmpConnectionSettingsRequest, ServerToAgent,
-    },
+use opamp::messages::{
+    AgentToServer, CertificateRequest, ConnectionSettingsRequest, ConnectionSettingsStatuses as State,
+    OpAmpConnectionSettingsRequest, ServerToAgent,
 };
 use rcgen::KeyPair;
 use serde_json::json;
@@ -23,7 +20,10 @@ use super::{
 };
 use crate::{
     api::enrollment::{Approval, CertificateIssuer},
-    authentication::tests::CapturedLog,
+    authentication::{
+        principal::{Principal, Proof},
+        tests::CapturedLog,
+    },
     certificates::{
         certificate_secret::{AgentCertificate, CertificateHolder, StoredError},
         csr_submission::SubmitRequestError,

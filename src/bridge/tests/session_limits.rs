@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use opamp::{
-    identity::Principal,
-    messages::{AgentToServer, AgentToServerFlags, server_error_response::Details},
-};
+use opamp::messages::{AgentToServer, AgentToServerFlags, server_error_response::Details};
 use opamp_server::{Agents as _, now};
 use prost::Message as _;
 
@@ -13,7 +10,10 @@ use super::{
     bench::{Agent, Replica, advance, asks_for_all, fleet, new_uid},
     credentials::{self, principal, token, unavailable},
 };
-use crate::{agent_status::tests::api_server::Fault, api::enrollment::EnrollmentMethod, fleets::FleetEntry};
+use crate::{
+    agent_status::tests::api_server::Fault, api::enrollment::EnrollmentMethod, authentication::principal::Principal,
+    fleets::FleetEntry,
+};
 
 fn edge() -> Vec<crate::fleets::FleetEntry> {
     vec![fleet("telemetry", "edge").giving("first")]

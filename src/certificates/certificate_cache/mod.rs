@@ -8,10 +8,7 @@ use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{ResourceExt as _, runtime::watcher::Event};
-use opamp::{
-    InstanceUid,
-    identity::{Identity, Principal, Proof},
-};
+use opamp::InstanceUid;
 use parking_lot::RwLock;
 use rustls_pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
@@ -26,7 +23,10 @@ use super::{
     serial::Serial,
     trust_store::TrustSnapshot,
 };
-use crate::kubernetes::{ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config};
+use crate::{
+    api::identity::Identity,
+    kubernetes::{ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
+};
 
 /// How many changes a slow subscriber can be behind. A subscriber that is further behind gets an error and must read
 /// everything.
@@ -198,13 +198,9 @@ impl CertificateCache {
     /// Returns true for all other credentials. Call this when [`super::trust_store::TrustStore::subscribe_to_changes`]
     /// or [`Self::subscribe_to_changes`] reports a change.
     #[must_use]
-    pub fn is_still_valid(&self, trust: &TrustSnapshot, principal: &Principal) -> bool {
-        let (Identity::Certificate { namespace, uid, .. }, Proof::Certificate { issuer, serial }) =
-            (&principal.identity, &principal.proof)
-        else {
-            return true;
-        };
-        let (issuer, Some(serial)) = (KeyId(*issuer), Serial::from_der(serial)) else { return false };
+    pub fn is_still_valid(&self, trust: &TrustSnapshot, identity: &Identity, issuer: KeyId, serial: &[u8]) -> bool {
+        let Identity::Certificate { namespace, uid, .. } = identity else { return true };
+        let Some(serial) = Serial::from_der(serial) else { return false };
         let is_it = |held: &HeldCertificate| held.issuer == issuer && held.serial == serial;
         let is_others = |it: &Arc<AgentCertificate>| {
             it.issued.as_ref().is_some_and(|bundle| bundle.signer == Signer::External) && it.certificates().any(is_it)
@@ -428,8 +424,7 @@ mod tests {
         let principal = |secret: &Secret| {
             let chain = AgentCertificate::read(secret).unwrap().issued.unwrap().chain.clone();
             let leaf = super::super::pem::read_certificates(chain.as_bytes()).unwrap().remove(0);
-            let found = certificates.identify(&trusted, &leaf, at(0)).unwrap();
-            Principal { proof: found.proof(), identity: found.identity, ..Principal::anonymous() }
+            certificates.identify(&trusted, &leaf, at(0)).unwrap()
         };
         certificates.apply_event(&None, Event::Apply(others.clone()));
         let (by_ours, by_others) = (principal(&agent_born(&own, 0)), principal(&others));
@@ -437,12 +432,19 @@ mod tests {
             ("nothing has happened", &by_ours, &trusted, true),
             ("our CA is trusted no more", &by_ours, &trusting(&authority()), false),
             ("another's, our CA is trusted no more", &by_others, &trusting(&authority()), true),
-            ("no certificate", &Principal::anonymous(), &TrustSnapshot::default(), true),
         ] {
-            assert_eq!(certificates.is_still_valid(trust, principal), expected, "{case}");
+            assert_eq!(
+                certificates.is_still_valid(trust, &principal.identity, principal.issuer, principal.serial.as_bytes()),
+                expected,
+                "{case}"
+            );
         }
+        assert!(certificates.is_still_valid(&trusted, &Identity::Anonymous, by_ours.issuer, &[]), "no certificate");
         certificates.apply_event(&None, Event::Delete(others));
-        assert!(!certificates.is_still_valid(&trusted, &by_others), "its Secret is gone");
+        assert!(
+            !certificates.is_still_valid(&trusted, &by_others.identity, by_others.issuer, by_others.serial.as_bytes()),
+            "its Secret is gone"
+        );
     }
 
     #[test]

@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::Time};
 use kube::{ResourceExt as _, runtime::watcher::Event};
-use opamp::identity::Principal;
 use rcgen::{CertificateParams, KeyPair};
 use rustls_pki_types::CertificateDer;
 
@@ -100,12 +99,14 @@ fn copied_external_certificate_keeps_the_identity_of_the_original_secret() {
         let identify = || certificates.identify(&trust, &certificate, at(0)).map(|found| found.identity);
         assert_eq!(identify(), Ok(name(1).identity()));
         let found = certificates.identify(&trust, &certificate, at(0)).unwrap();
-        let principal = Principal { proof: found.proof(), identity: found.identity, ..Principal::anonymous() };
         certificates.apply_event(&None, Event::Delete(copy.clone()));
         assert_eq!(identify(), Ok(name(1).identity()), "its Secret is still there");
         certificates.apply_event(&None, Event::Apply(copy.clone()));
         certificates.apply_event(&None, Event::Delete(own.clone()));
-        assert!(!certificates.is_still_valid(&trust, &principal), "whoever was let in by its own Secret goes with it");
+        assert!(
+            !certificates.is_still_valid(&trust, &found.identity, found.issuer, found.serial.as_bytes()),
+            "whoever was let in by its own Secret goes with it"
+        );
     }
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::{ByteString, api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::Time};
 use kube::{ResourceExt as _, runtime::watcher::Event};
-use opamp::identity::Principal;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
 use rustls_pki_types::CertificateDer;
 
@@ -68,13 +67,18 @@ fn copied_secret_neither_changes_the_identity_nor_extends_access() {
         certificates.apply_event(&None, Event::Apply(second.clone()));
         let found = identify().unwrap();
         assert_eq!(found.identity.to_string(), format!("certificate:telemetry/edge/{}", super::uid(1)), "{case}");
-        let principal = Principal { proof: found.proof(), identity: found.identity, ..Principal::anonymous() };
-        assert!(certificates.is_still_valid(&nobody(), &principal), "{case}");
+        assert!(
+            certificates.is_still_valid(&nobody(), &found.identity, found.issuer, found.serial.as_bytes()),
+            "{case}"
+        );
         certificates.apply_event(&None, Event::Delete(copy.clone()));
-        assert_eq!(identify().unwrap().identity, principal.identity, "{case}: the copy has gone");
+        assert_eq!(identify().unwrap().identity, found.identity, "{case}: the copy has gone");
         certificates.apply_event(&None, Event::Apply(copy.clone()));
         certificates.apply_event(&None, Event::Delete(own.clone()));
-        assert!(!certificates.is_still_valid(&nobody(), &principal), "{case}: it ends with its own Secret");
+        assert!(
+            !certificates.is_still_valid(&nobody(), &found.identity, found.issuer, found.serial.as_bytes()),
+            "{case}: it ends with its own Secret"
+        );
     }
 }
 

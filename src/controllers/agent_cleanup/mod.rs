@@ -16,7 +16,7 @@ use kube::{
     Api, Resource, ResourceExt,
     api::{Patch, PatchParams},
 };
-use opamp::{InstanceUid, identity::Identity};
+use opamp::InstanceUid;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -39,6 +39,7 @@ use crate::{
         agent_fleet::EffectiveConfigDetail,
         condition::{ConditionStatus, ConditionType, find},
         enrollment::Approval,
+        identity::Identity,
     },
     fleets::{Assignment, AssignmentInput, Catalog, EnrollingClient},
     kubernetes::{

@@ -7,7 +7,7 @@ mod stored;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use opamp::{InstanceUid, messages::AgentConfigFile, normalise::EffectiveConfigText};
+use opamp::{InstanceUid, messages::AgentConfigFile, reports::EffectiveConfigText};
 use serde_json::json;
 
 use super::secret::Draft;

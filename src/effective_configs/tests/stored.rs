@@ -1,7 +1,7 @@
 //! Tests the content and names of the Secrets.
 
 use k8s_openapi::api::core::v1::Secret;
-use opamp::normalise::EffectiveConfigText;
+use opamp::reports::EffectiveConfigText;
 
 use super::{super::secret::*, PREFIX, fleet, fleet_with_secret, text};
 use crate::api::agent::NotStored;

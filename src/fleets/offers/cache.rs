@@ -8,8 +8,8 @@ use std::{
 
 use opamp::{
     InstanceUid,
-    offer::{ConfigHash, RemoteConfigOffer},
-    record::Attributes,
+    offers::{ConfigHash, RemoteConfigOffer},
+    reports::Attributes,
 };
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};

@@ -7,8 +7,8 @@ use minijinja::Value;
 use opamp::{
     InstanceUid,
     messages::{AgentConfigFile, AgentConfigMap, AgentRemoteConfig, ServerToAgent},
-    offer::{ConfigHash, RemoteConfigOffer},
-    record::Attributes,
+    offers::{ConfigHash, RemoteConfigOffer},
+    reports::Attributes,
 };
 use prost::Message;
 

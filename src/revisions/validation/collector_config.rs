@@ -1,6 +1,6 @@
 //! Finds components that a collector's configuration uses but does not define.
 
-use opamp::normalise::shorten;
+use opamp::text::shorten;
 use serde_json::Value;
 
 use super::{finding::Warning, remote_config::InspectedFile, selector_overlap::are_mutually_exclusive};

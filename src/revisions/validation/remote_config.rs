@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use opamp::offer::ConfigHash;
+use opamp::offers::ConfigHash;
 use serde_json::Value;
 
 use super::collector_config::Components;

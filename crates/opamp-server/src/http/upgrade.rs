@@ -15,7 +15,6 @@ use std::{
 use bytes::{Buf, Bytes, BytesMut};
 use http::{HeaderValue, Response, StatusCode, header, request::Parts};
 use http_body_util::{BodyExt, Collected};
-use opamp::shares::ShareKey;
 use tokio::{
     io::{AsyncWriteExt, ReadBuf},
     time::timeout,
@@ -96,7 +95,7 @@ async fn admit(
         principal = shared.authenticate(&request, &peer) => principal?,
     };
     drop(request);
-    let client = ShareKey::of(&principal.identity, peer.address.ip());
+    let client = principal.share_key(peer.address.ip());
     if !slot.convert_to_websocket(client) {
         return Err(Overload::Connections.into());
     }

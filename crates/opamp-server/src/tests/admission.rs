@@ -1,14 +1,14 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use opamp::{identity::Identity, shares::ShareKey};
+use opamp::shares::ShareKey;
 use prometheus_client::{encoding::text::encode, registry::Registry};
 use tokio::{net::TcpStream, sync::mpsc, time::Instant};
 
 use super::{
     Echo, Harness, Limits, ListenerMetrics,
     client::{Client, Frame},
-    endpoint, passed, peer,
+    endpoint, passed,
 };
 use crate::{Server, raise_descriptor_limit};
 
@@ -63,7 +63,7 @@ async fn malformed_messages_do_not_count_as_a_report() {
     let mut client = harness.open().await;
     client.send(b"undecodable").await;
     assert_eq!(client.message().await, "BAD_REQUEST");
-    assert!(harness.shared.admission.has_too_many_unreported(ShareKey::of(&Identity::Anonymous, peer().address.ip())));
+    assert!(harness.shared.admission.has_too_many_unreported(ShareKey::default()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ mod websocket;
 
 use std::{
     future::{pending, ready},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -23,7 +23,7 @@ use std::{
 use ::http::HeaderMap;
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
-use opamp::{InstanceUid, identity::Principal, now::Now, session::Outbound, violation::Violation};
+use opamp::{InstanceUid, now::Now, session::Outbound, shares::ShareKey, violation::Violation};
 use parking_lot::Mutex;
 use tokio::{
     io::{DuplexStream, duplex},
@@ -32,8 +32,8 @@ use tokio::{
 
 use self::client::Client;
 use super::{
-    Agents, Connection, ConnectionAction, ConnectionRefusal, Endpoint, Exchange, Limits, ListenerMetrics, Peer,
-    Protection, Proxies, accept::serve, listener_context::ListenerContext,
+    Agents, AuthenticatedClient, Connection, ConnectionAction, ConnectionRefusal, Endpoint, Exchange, Limits,
+    ListenerMetrics, Peer, Protection, Proxies, accept::serve, listener_context::ListenerContext,
 };
 
 const UID: &str = "0190a0b0-c0d0-7000-8000-00000000abcd";
@@ -46,6 +46,16 @@ enum AgentsCall {
     Due,
     Pong,
     Closed,
+}
+
+/// The only client of [`Echo`].
+#[derive(Debug)]
+pub(super) struct Anonymous;
+
+impl AuthenticatedClient for Anonymous {
+    fn share_key(&self, _: IpAddr) -> ShareKey {
+        ShareKey::default()
+    }
 }
 
 /// An implementation of [`Agents`] that answers `hello` with `re: hello` and a shared tail.
@@ -77,11 +87,11 @@ impl Agents for Echo {
         &'a self,
         request: &'a ::http::request::Parts,
         peer: &'a Peer,
-    ) -> BoxFuture<'a, Result<Arc<Principal>, ConnectionRefusal>> {
+    ) -> BoxFuture<'a, Result<Arc<dyn AuthenticatedClient>, ConnectionRefusal>> {
         self.asked.lock().push((peer.clone(), request.headers.clone()));
         let credential = request.headers.get("authorization").map(|value| value.to_str().unwrap());
         let refusal = match credential {
-            None => return ready(Ok(Arc::new(Principal::anonymous()))).boxed(),
+            None => return ready(Ok(Arc::new(Anonymous) as _)).boxed(),
             Some("Bearer slow") => return pending().boxed(),
             Some("Bearer forbidden") => ConnectionRefusal::Forbidden { message: "not with this" },
             Some("Bearer guessed") => ConnectionRefusal::TooManyFailures { retry_after: Duration::from_millis(89_001) },

@@ -326,7 +326,7 @@ impl Drop for WebSocketState {
 mod tests {
     use std::time::Duration;
 
-    use opamp::{identity::Principal, shares::ShareKey};
+    use opamp::shares::ShareKey;
     use proptest::prelude::*;
 
     use super::{
@@ -337,6 +337,7 @@ mod tests {
         },
         *,
     };
+    use crate::tests::Anonymous;
 
     /// Generates the input of a hostile peer: more valid frames than noise, so that it reaches more states.
     fn bytes() -> impl Strategy<Value = Vec<u8>> {
@@ -357,7 +358,7 @@ mod tests {
             let limits = Limits { message_bytes: 500, messages_per_second: 1, message_burst: 20, ..Limits::default() };
             let harness = Harness::new(limits);
             let connection =
-                harness.shared.connection(ConnectionTransport::WebSocket, Principal::anonymous().into(), &peer());
+                harness.shared.connection(ConnectionTransport::WebSocket, Arc::new(Anonymous), &peer());
             let unreported = harness.shared.admission.unreported(ShareKey::default()).unwrap();
             let mut time = now();
             let mut state = WebSocketState::new(Arc::clone(&harness.shared), connection, unreported, time);

@@ -5,21 +5,21 @@ use std::time::Duration;
 use super::{
     Session,
     certificate_request::{PendingRefusal, REASON_LIMIT, SettingsRequest},
-    channel::Channel,
     connection_settings,
-    conversation::{ProcessedMessage, SenderKind},
     effects::{Changed, Effects},
-    liveness::DEFAULT_INTERVAL,
+    presence::DEFAULT_INTERVAL,
+    receive::{ProcessedMessage, SenderKind},
     remote_config,
     reply::{MessageRefusal, Outbound, ServerMessageFields, refuse, server_capabilities},
     sent_offer::OfferTrigger,
 };
 use crate::{
+    channel::Channel,
     messages::{AgentCapabilities as Capability, ServerToAgentFlags},
-    normalise::shorten,
     now::Now,
-    offer::{CertificateRequests, ConnectionSettingsHash, ConnectionSettingsOffer, Offer},
-    record::{OfferReport, OfferState},
+    offers::{CertificateRequests, ConnectionSettingsHash, ConnectionSettingsOffer, Offer},
+    reports::{OfferReport, OfferState},
+    text::shorten,
 };
 
 /// What the last reply contained. A retransmission of the message gets the same again (AMB-03, RTY-02).

@@ -14,8 +14,8 @@ use super::sent_offer::{OfferHistory, OfferTrigger};
 use crate::{
     messages::AgentCapabilities as Capability,
     now::Now,
-    offer::{ConnectionSettingsHash, ConnectionSettingsOffer, Offer},
-    record::{AgentRecord, FailedOffer},
+    offers::{ConnectionSettingsHash, ConnectionSettingsOffer, Offer},
+    reports::{AgentRecord, FailedOffer},
 };
 
 /// The state of the connection settings offers. Most agents have none.

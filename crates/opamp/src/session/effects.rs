@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 
-use super::{
+use super::reply::Outbound;
+use crate::{
+    InstanceUid,
     channel::{Channel, ConnectionId},
-    reply::Outbound,
+    reports::EffectiveConfigText,
+    violation::Violation,
 };
-use crate::{InstanceUid, normalise::EffectiveConfigText, violation::Violation};
 
 /// What the caller must do, in this order.
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@
 
 use jiff::Timestamp;
 
-use crate::record::{FailedOffer, OfferReport, OfferState};
+use crate::reports::{FailedOffer, OfferReport, OfferState};
 
 /// Returns the failed offer after this report. A failure stays until the agent reports APPLIED for the same hash: a
 /// supervisor rolls back by itself and reports the previous hash as applied.

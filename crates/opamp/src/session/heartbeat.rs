@@ -2,12 +2,11 @@
 
 use std::time::Instant;
 
-use super::{
-    Session,
+use super::{Session, sequence::MessageKey};
+use crate::{
     channel::{Channel, ConnectionId},
-    sequence::MessageKey,
+    heartbeat::Heartbeat,
 };
-use crate::heartbeat::Heartbeat;
 
 impl Session {
     /// Receives a heartbeat that reports nothing new: it directly follows the last message on the same WebSocket, and

@@ -25,14 +25,13 @@
 
 mod answer;
 mod certificate_request;
-mod channel;
 mod connection_settings;
-mod conversation;
-mod duplicate;
+mod duplicate_uid;
 mod effects;
 mod failed;
 mod heartbeat;
-mod liveness;
+mod presence;
+mod receive;
 mod remote_config;
 mod reply;
 mod report;
@@ -44,30 +43,30 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
+pub use crate::channel::{Channel, ConnectionId};
 pub use certificate_request::CERTIFICATE_REQUEST_LIMIT;
-pub use channel::{Channel, ConnectionId};
-pub use conversation::ProcessedMessage;
 pub use effects::{Changed, Effects, ReidentificationReason, Reidentified};
-pub use liveness::{Liveness, SILENCE_LIMIT, SessionEnd};
+pub use presence::{Liveness, SILENCE_LIMIT, SessionEnd};
+pub use receive::ProcessedMessage;
 pub use reply::{MessageRefusal, Outbound, assign_new_uid, refuse, server_capabilities};
 
 use self::{
     answer::LastReply,
     certificate_request::PendingRefusal,
     connection_settings::SettingsOfferHistory,
-    duplicate::DuplicateCandidates,
-    liveness::LivenessState,
+    duplicate_uid::DuplicateCandidates,
+    presence::LivenessState,
     report::ReportParts,
     report_request::ReportRequest,
     sent_offer::OfferHistory,
     sequence::{GapLimiter, Sequence},
 };
-use super::{
+use crate::{
     InstanceUid,
     messages::AgentCapabilities as Capability,
     now::Now,
-    offer::{CertificateRequests, ConnectionSettingsHash},
-    record::{AgentRecord, Attributes, ComponentsSummary, FailedOffer},
+    offers::{CertificateRequests, ConnectionSettingsHash},
+    reports::{AgentRecord, Attributes, ComponentsSummary, FailedOffer},
 };
 
 /// The conversation with one agent.

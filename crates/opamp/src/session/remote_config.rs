@@ -6,8 +6,8 @@ use super::sent_offer::{OfferHistory, OfferTrigger};
 use crate::{
     messages::AgentCapabilities as Capability,
     now::Now,
-    offer::{ConfigHash, Offer, RemoteConfigOffer},
-    record::{AgentRecord, FailedOffer},
+    offers::{ConfigHash, Offer, RemoteConfigOffer},
+    reports::{AgentRecord, FailedOffer},
 };
 
 /// Returns the configuration if the next message must contain it, and records it as sent.

@@ -11,7 +11,7 @@ use crate::{
         AgentIdentification, RetryInfo, ServerCapabilities, ServerErrorResponse, ServerErrorResponseType,
         ServerToAgent, server_error_response::Details,
     },
-    offer::CertificateRequests,
+    offers::CertificateRequests,
     violation::Violation,
 };
 

@@ -10,8 +10,8 @@ use crate::{
         AgentCapabilities as Capability, AgentDescription, AgentToServer, AvailableComponents, ComponentHealth,
         ConnectionSettingsStatus, CustomCapabilities, EffectiveConfig, RemoteConfigStatus,
     },
-    normalise::{self, EffectiveConfigText},
-    record::{AgentRecord, ComponentsSummary, FailedOffer, OfferReport, OfferState},
+    reports::{self, AgentRecord, ComponentsSummary, EffectiveConfigText, FailedOffer, OfferReport, OfferState},
+    text::{ERROR_LIMIT, shorten},
 };
 
 /// Maximum length of a stored hash in bytes.
@@ -138,7 +138,7 @@ impl AppliedReport {
     }
 
     fn description(&mut self, record: &mut AgentRecord, description: &AgentDescription) {
-        let attributes = Some(normalise::attributes(description));
+        let attributes = Some(reports::attributes(description));
         self.has_new_attributes = self.set(&mut record.description, attributes, Changed::Details);
     }
 
@@ -157,12 +157,12 @@ impl AppliedReport {
             (true, true) => Changed::Connection,
             (false, true) | (true, false) => Changed::Details,
         };
-        self.set(&mut record.health, Some(normalise::health(health)), changed);
+        self.set(&mut record.health, Some(reports::health(health)), changed);
     }
 
     fn effective_config(&mut self, record: &mut AgentRecord, config: EffectiveConfig) {
         let text = EffectiveConfigText { files: config.config_map.unwrap_or_default().config_map };
-        let summary = normalise::summarise(&text);
+        let summary = reports::summarise(&text);
         self.set(&mut record.effective_config, Some(summary), Changed::Configuration);
         self.effective_config = Some(text);
     }
@@ -192,7 +192,7 @@ impl AppliedReport {
         let count = if reported.components.is_empty() {
             previous.and_then(|previous| previous.count)
         } else {
-            Some(normalise::count_components(&reported.components))
+            Some(reports::count_components(&reported.components))
         };
         if hash.is_empty() && count.is_none() {
             return;
@@ -208,7 +208,7 @@ fn offer_report(previous: Option<&OfferReport>, hash: &[u8], status: i32, error:
     let state = OfferState::from_wire(status);
     let same = previous.filter(|previous| (&previous.hash, previous.state) == (&hash, state));
     let since = same.map_or(now, |previous| previous.since);
-    OfferReport { hash, state, error: normalise::shorten(error, normalise::ERROR_LIMIT), since }
+    OfferReport { hash, state, error: shorten(error, ERROR_LIMIT), since }
 }
 
 /// Returns the kind of change if `failed` is the new failed offer.
@@ -223,5 +223,5 @@ fn components_hash(hash: &[u8]) -> Vec<u8> {
 
 fn custom_names(custom: &CustomCapabilities) -> Vec<String> {
     let names = custom.capabilities.iter().take(CUSTOM_LIMIT);
-    names.map(|name| normalise::shorten(name, CUSTOM_LENGTH_LIMIT)).collect()
+    names.map(|name| shorten(name, CUSTOM_LENGTH_LIMIT)).collect()
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::{
     backoff::retry_delay,
     now::Now,
-    record::{FailedOffer, OfferReport, OfferState},
+    reports::{FailedOffer, OfferReport, OfferState},
 };
 
 /// How long to wait before an offer without a response is repeated. The delay doubles each time (AMB-24 requires at

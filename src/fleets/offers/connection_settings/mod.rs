@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use opamp::connection_settings::{
+use opamp::offers::connection_settings::{
     Certificate, Confidential, HttpHeader, OpampSettings, OpampTlsSettings, Proxy, SystemAuthorities, Verification,
 };
 

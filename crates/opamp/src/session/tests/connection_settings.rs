@@ -1,8 +1,9 @@
 //! When connection settings are offered: CON, AMB-24, AMB-25, AMB-32.
 
-use super::*;
-use crate::record::{FailedOffer, OfferState};
 use ConnectionSettingsStatuses::{Applied, Applying, Failed, Unset};
+
+use super::*;
+use crate::reports::{FailedOffer, OfferState};
 
 fn offered(stage: &mut SessionHarness, channel: Channel, say: MessageBuilder) -> Option<String> {
     host_in(&stage.receive(channel, say))

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
-use crate::{normalise, record::OfferState};
+use crate::reports::{self, OfferState};
 
 /// The agent. Each message contains what has changed since the previous one, even if that one was lost.
 struct Agent {
@@ -419,7 +419,7 @@ impl World {
         let host = record.description.as_ref().and_then(|description| description.get("host.name"));
         let fault = record.health.as_ref().map(|health| health.last_error.clone());
         let files = say(0).running(&agent.running).0.effective_config.unwrap().config_map.unwrap().config_map;
-        let running = normalise::summarise(&normalise::EffectiveConfigText { files });
+        let running = reports::summarise(&reports::EffectiveConfigText { files });
         let report = record.remote_config.as_ref().map(|report| (report.hash.clone(), report.state));
         let failed = record.failed_config.as_ref().map(|failed| failed.hash.clone());
         let has_what_is_offered = agent.status.0 == self.content || failed == Some(hash_of(&self.content));

@@ -24,7 +24,6 @@ use prost::Message;
 use super::*;
 use crate::{
     capabilities::CapabilitySet,
-    connection_settings::{OpampSettings, Recipient, Transport},
     inbound::{Inbound, decode},
     messages::{
         AgentCapabilities as Capability, AgentConfigFile, AgentConfigMap, AgentDescription, AgentDisconnect,
@@ -33,7 +32,10 @@ use crate::{
         CustomCapabilities, EffectiveConfig, KeyValue, OpAmpConnectionSettingsRequest, RemoteConfigStatus,
         RemoteConfigStatuses, ServerToAgent, any_value::Value,
     },
-    offer::{CertificateRequests, ConfigHash, ConnectionSettingsOffer, Offer, RemoteConfigOffer},
+    offers::{
+        CertificateRequests, ConfigHash, ConnectionSettingsOffer, Offer, RemoteConfigOffer,
+        connection_settings::{OpampSettings, Recipient, Transport},
+    },
 };
 
 pub(super) const HTTP: Channel = Channel::Http;

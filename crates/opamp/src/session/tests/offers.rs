@@ -1,8 +1,9 @@
 //! When a remote configuration is offered: CFG, AMB-24.
 
-use super::*;
-use crate::record::FailedOffer;
 use RemoteConfigStatuses::{Applied, Applying, Failed, Unset};
+
+use super::*;
+use crate::reports::FailedOffer;
 
 /// The agent accepts configurations but does not promise to report their status or anything else.
 const MUTE: u64 = 0x3;

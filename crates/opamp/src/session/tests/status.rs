@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     heartbeat::Heartbeat,
-    record::{OfferState, UnhealthyComponent},
+    reports::{OfferState, UnhealthyComponent},
 };
 
 fn flags_after(

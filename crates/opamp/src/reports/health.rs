@@ -2,10 +2,9 @@
 
 use jiff::Timestamp;
 
-use super::{ERROR_LIMIT, shorten, truncate};
 use crate::{
     messages::ComponentHealth,
-    record::{Health, UnhealthyComponent},
+    text::{ERROR_LIMIT, shorten, truncate},
 };
 
 /// Maximum number of unhealthy components that are listed. The others are only counted.
@@ -16,6 +15,34 @@ const STATUS_LIMIT: usize = 128;
 const COMPONENT_ERROR_LIMIT: usize = 256;
 /// Maximum length of a component's path in bytes.
 const PATH_LIMIT: usize = 256;
+
+/// The health of an agent, flattened for display.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Health {
+    /// Whether the agent reports that it is healthy.
+    pub healthy: bool,
+    /// The status text of the agent.
+    pub status: String,
+    /// The last error of the agent.
+    pub last_error: String,
+    /// When the agent started. `None` if it is not running.
+    pub started_at: Option<Timestamp>,
+    /// The first unhealthy components, up to a limit.
+    pub unhealthy_components: Vec<UnhealthyComponent>,
+    /// The number of other unhealthy components.
+    pub unhealthy_left_out: usize,
+}
+
+/// An unhealthy component.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct UnhealthyComponent {
+    /// The path in the component tree, for example `pipeline:traces/exporter:otlp`.
+    pub path: String,
+    /// The status text of the component.
+    pub status: String,
+    /// The last error of the component.
+    pub last_error: String,
+}
 
 /// Flattens the tree: returns the health of the root and the unhealthy components, parents before children.
 #[must_use]

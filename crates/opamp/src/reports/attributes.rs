@@ -4,10 +4,9 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 
-use super::truncate;
 use crate::{
     messages::{AgentDescription, AnyValue, KeyValue, any_value::Value},
-    record::Attributes,
+    text::truncate,
 };
 
 /// Maximum length of a stored value in bytes. Selectors and templates use the truncated value.
@@ -17,6 +16,24 @@ const VALUE_LIMIT: usize = 256;
 const KEY_LIMIT: usize = 256;
 /// Maximum number of stored attributes. Identifying attributes take precedence.
 const KEYS_LIMIT: usize = 64;
+
+/// Agent attributes as text: strings stay as they are, other types become JSON. Their size is limited on receipt (rules
+/// 4.10).
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Attributes {
+    /// Attributes that identify the agent in its telemetry.
+    pub identifying: BTreeMap<String, String>,
+    /// Attributes that describe where the agent runs.
+    pub non_identifying: BTreeMap<String, String>,
+}
+
+impl Attributes {
+    /// Returns the value of an attribute. An identifying attribute overrides a non-identifying one with the same key.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<&str> {
+        self.identifying.get(key).or_else(|| self.non_identifying.get(key)).map(String::as_str)
+    }
+}
 
 /// Converts attribute values to text. Strings stay as they are, all other types become JSON. Bytes are encoded as
 /// base64, as in the JSON encoding of OTLP.

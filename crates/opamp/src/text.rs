@@ -1,17 +1,4 @@
-//! Normalises agent reports: converts them to text for users and limits their size, whatever an agent sends.
-//!
-//! The protobuf decoder limits the depth of a report (100 levels), and the message size limits its width. This module
-//! limits what the server *keeps*. It never rejects a report; it truncates what is too long.
-
-mod attributes;
-mod components;
-mod effective_config;
-mod health;
-
-pub use attributes::attributes;
-pub use components::count_components;
-pub use effective_config::{EffectiveConfigText, summarise};
-pub use health::health;
+//! Limits the length of texts.
 
 /// Maximum length of a stored error in bytes.
 pub const ERROR_LIMIT: usize = 1_000;

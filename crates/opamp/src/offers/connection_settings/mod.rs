@@ -15,13 +15,13 @@ use std::{fmt, time::Duration};
 use bytes::Bytes;
 use prost::Message;
 
-use super::{
+use crate::{
     capabilities::CapabilitySet,
+    channel::Channel,
     messages::{
         self, AgentCapabilities as Capability, ConnectionSettingsOffers, OpAmpConnectionSettings, ServerToAgent,
     },
-    offer::{ConnectionSettingsHash, ConnectionSettingsOffer},
-    session::Channel,
+    offers::{ConnectionSettingsHash, ConnectionSettingsOffer},
 };
 
 /// The interval that the specification recommends. 0 on the wire would disable heartbeats (HB-02, AMB-10).

@@ -1,7 +1,17 @@
 //! The state that one agent has reported, normalised and truncated on receipt.
+//!
+//! The protobuf decoder limits the depth of a report (100 levels), and the message size limits its width. This module
+//! limits what the server *keeps*. It never rejects a report; it truncates what is too long.
 
-use std::collections::BTreeMap;
+mod attributes;
+mod components;
+mod effective_config;
+mod health;
 
+pub use attributes::{Attributes, attributes};
+pub use components::{ComponentsSummary, count_components};
+pub use effective_config::{EffectiveConfigSummary, EffectiveConfigText, summarise};
+pub use health::{Health, UnhealthyComponent, health};
 use jiff::Timestamp;
 
 use super::capabilities::CapabilitySet;
@@ -31,52 +41,6 @@ pub struct AgentRecord {
     pub available_components: Option<ComponentsSummary>,
     /// Custom capabilities, which the specification does not define.
     pub custom_capabilities: Vec<String>,
-}
-
-/// Agent attributes as text: strings stay as they are, other types become JSON. Their size is limited on receipt (rules
-/// 4.10).
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Attributes {
-    /// Attributes that identify the agent in its telemetry.
-    pub identifying: BTreeMap<String, String>,
-    /// Attributes that describe where the agent runs.
-    pub non_identifying: BTreeMap<String, String>,
-}
-
-impl Attributes {
-    /// Returns the value of an attribute. An identifying attribute overrides a non-identifying one with the same key.
-    #[must_use]
-    pub fn get(&self, key: &str) -> Option<&str> {
-        self.identifying.get(key).or_else(|| self.non_identifying.get(key)).map(String::as_str)
-    }
-}
-
-/// The health of an agent, flattened for display.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Health {
-    /// Whether the agent reports that it is healthy.
-    pub healthy: bool,
-    /// The status text of the agent.
-    pub status: String,
-    /// The last error of the agent.
-    pub last_error: String,
-    /// When the agent started. `None` if it is not running.
-    pub started_at: Option<Timestamp>,
-    /// The first unhealthy components, up to a limit.
-    pub unhealthy_components: Vec<UnhealthyComponent>,
-    /// The number of other unhealthy components.
-    pub unhealthy_left_out: usize,
-}
-
-/// An unhealthy component.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct UnhealthyComponent {
-    /// The path in the component tree, for example `pipeline:traces/exporter:otlp`.
-    pub path: String,
-    /// The status text of the component.
-    pub status: String,
-    /// The last error of the component.
-    pub last_error: String,
 }
 
 /// The state of an offer at the agent. Configurations (CFG-07) and connection settings (CON-07) use the same states
@@ -131,24 +95,6 @@ pub struct FailedOffer {
     pub error: String,
     /// When the offer failed.
     pub at: Timestamp,
-}
-
-/// A summary of the agent's effective configuration.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct EffectiveConfigSummary {
-    /// SHA-256 over the files in the order of their names.
-    pub hash: [u8; 32],
-    /// Total size of all bodies in bytes.
-    pub size: usize,
-}
-
-/// A summary of the components that an agent can run.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct ComponentsSummary {
-    /// The hash that the agent reports. A hash of more than 64 bytes is replaced with its SHA-256.
-    pub hash: Vec<u8>,
-    /// Number of leaves and inner nodes. `None` until the agent has sent the map for this hash.
-    pub count: Option<usize>,
 }
 
 #[cfg(test)]

@@ -7,8 +7,7 @@ use std::{
 
 use jiff::Timestamp;
 
-use super::channel::Channel;
-use crate::now::Now;
+use crate::{channel::Channel, now::Now};
 
 /// An agent that should send messages but is silent for this long is treated as disconnected, unless the caller sets
 /// another limit (AMB-12).

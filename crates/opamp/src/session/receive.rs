@@ -8,10 +8,9 @@ use super::{
     Session,
     answer::{LastReply, OfferTriggers, due_capabilities},
     certificate_request::SettingsRequest,
-    channel::Channel,
-    duplicate::{DuplicateCandidate, DuplicateCandidateStatus, PING_TIMEOUT, Sender},
+    duplicate_uid::{DuplicateCandidate, DuplicateCandidateStatus, PING_TIMEOUT, Sender},
     effects::{Changed, Effects, ReidentificationReason, Reidentified},
-    liveness::{LivenessState, SessionEnd},
+    presence::{LivenessState, SessionEnd},
     reply::ServerMessageFields,
     report::{self, AppliedReport, ReportParts},
     sent_offer::OfferTrigger,
@@ -19,10 +18,11 @@ use super::{
 };
 use crate::{
     InstanceUid,
+    channel::Channel,
     inbound::Inbound,
     messages::{AgentCapabilities as Capability, AgentToServer, AgentToServerFlags},
     now::Now,
-    offer::CertificateRequests,
+    offers::CertificateRequests,
 };
 
 /// How many messages may be lost, or go to other replicas, between two messages that arrive here.

@@ -1,5 +1,7 @@
 //! The configuration and connection settings that the server offers to an agent, encoded for the wire.
 
+pub mod connection_settings;
+
 use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -96,7 +98,7 @@ impl fmt::Debug for RemoteConfigOffer {
 }
 
 /// Connection settings, encoded for one agent or for all agents that get the same settings.
-/// [`super::connection_settings`] creates them.
+/// [`connection_settings`] creates them.
 pub struct ConnectionSettingsOffer {
     /// Hash of the encoded settings without the field `hash`.
     pub hash: ConnectionSettingsHash,

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use crate::{messages::AgentConfigFile, offer::ConfigHash, record::EffectiveConfigSummary};
+use crate::{messages::AgentConfigFile, offers::ConfigHash};
 
 /// The text of an effective configuration. The session passes it on once and does not keep it. `Debug` omits the
 /// content, because it may contain secrets.
@@ -18,6 +18,15 @@ impl fmt::Debug for EffectiveConfigText {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("EffectiveConfigText").field("files", &self.files.len()).finish_non_exhaustive()
     }
+}
+
+/// A summary of the agent's effective configuration.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct EffectiveConfigSummary {
+    /// SHA-256 over the files in the order of their names.
+    pub hash: [u8; 32],
+    /// Total size of all bodies in bytes.
+    pub size: usize,
 }
 
 /// Returns the hash and the total size of the files. Their bodies are opaque bytes (CFG-14).

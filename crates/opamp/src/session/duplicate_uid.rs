@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::{channel::Channel, liveness::RemoteAddress, sequence::MessageKey};
-use crate::InstanceUid;
+use super::{presence::RemoteAddress, sequence::MessageKey};
+use crate::{InstanceUid, channel::Channel};
 
 /// How long the older WebSocket may take to answer a ping (AMB-14).
 pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,14 +1,11 @@
 //! The identity of a client, as proven by its credential. It never depends on what the agent reports about itself.
 
 use std::{
-    collections::BTreeSet,
     fmt,
     net::{IpAddr, Ipv6Addr},
 };
 
-use jiff::Timestamp;
-
-use super::InstanceUid;
+use opamp::InstanceUid;
 
 /// The identity of a client. `Agent.status.connection.identity` contains its text form. Always compare whole
 /// identities.
@@ -188,61 +185,6 @@ pub enum Audience {
     Namespace(String),
 }
 
-/// The holder of a verified credential.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Principal {
-    /// The identity of the client.
-    pub identity: Identity,
-    /// The audiences of a ServiceAccount token. Empty for all other credentials.
-    pub audiences: BTreeSet<Audience>,
-    /// What verified the credential. When it becomes invalid, the clients that it admitted lose access.
-    pub proof: Proof,
-    /// When the credential expires.
-    pub expires: Option<Timestamp>,
-}
-
-/// What verified a credential.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Proof {
-    /// Nothing: the client is anonymous.
-    None,
-    /// A token or password in a Secret.
-    Secret {
-        /// The namespace of the Secret.
-        namespace: String,
-        /// SHA-256 of the token or password. Treat the hash as a secret, because a weak password can be guessed from
-        /// it.
-        digest: SecretDigest,
-    },
-    /// A client certificate.
-    Certificate {
-        /// SHA-256 of the `SubjectPublicKeyInfo` of the issuing CA.
-        issuer: [u8; 32],
-        /// The serial number as in the certificate, without leading zeros.
-        serial: Box<[u8]>,
-    },
-    /// A `TokenReview` by the API server.
-    TokenReview,
-}
-
-/// SHA-256 of a secret. `Debug` omits it, because a short secret can be guessed from its hash.
-#[derive(Clone, Copy, Eq, Hash, PartialEq)]
-pub struct SecretDigest(pub [u8; 32]);
-
-impl fmt::Debug for SecretDigest {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("SecretDigest(…)")
-    }
-}
-
-impl Principal {
-    /// Returns the principal of a client without a credential.
-    #[must_use]
-    pub fn anonymous() -> Self {
-        Self { identity: Identity::Anonymous, audiences: BTreeSet::new(), proof: Proof::None, expires: None }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -290,11 +232,5 @@ mod tests {
         let issued = Identity::Certificate { namespace: "telemetry".into(), fleet: "edge".into(), uid };
         assert_eq!(issued.issued_to(), Some(uid));
         assert_eq!(Identity::EnrollmentToken { namespace: "telemetry".into(), fleet: None }.issued_to(), None);
-    }
-
-    #[test]
-    fn proof_debug_output_hides_secret_digest() {
-        let proof = Proof::Secret { namespace: "telemetry".into(), digest: SecretDigest([7; 32]) };
-        assert_eq!(format!("{proof:?}"), "Secret { namespace: \"telemetry\", digest: SecretDigest(…) }");
     }
 }
