@@ -2,15 +2,16 @@
 
 use std::time::{Duration, Instant};
 
+use opamp::time::{Rate, TokenBucket, retry_delay};
+
 /// The minimum time between two writes of one agent. A changed condition must be visible within 2 s; the rest of this
 /// time is for the write itself.
 const MIN_INTERVAL: Duration = Duration::from_millis(1_500);
 /// The minimum time if only texts, sizes and hashes have changed.
 const MIN_TEXT_INTERVAL: Duration = Duration::from_secs(30);
-/// On average, each agent may use one write per interval. A burst of six covers a connect and a few configuration
+/// On average, each agent may use one write per interval. The burst covers a connect and a few configuration
 /// changes.
-const SHARE: Duration = MIN_TEXT_INTERVAL;
-const SHARE_BURST: u32 = 6;
+const SHARE: Rate = Rate { burst: 7, interval: MIN_TEXT_INTERVAL };
 /// After a failure, the writer waits one second. The delay doubles with each failure, up to one minute.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const MAX_RETRY: Duration = Duration::from_secs(60);
@@ -28,8 +29,7 @@ pub enum WriteScope {
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
     written: Option<Instant>,
-    /// When the agent's share covers all writes so far.
-    used_until: Option<Instant>,
+    share: TokenBucket,
     failures: u32,
     /// Until then, the writer waits after a failure, even if the agent changes.
     retry_at: Option<Instant>,
@@ -48,15 +48,15 @@ impl Backoff {
 
     /// Returns whether the agent has exceeded its share of writes. If the budget is short, such an agent comes last.
     pub(super) fn exceeds_its_share(&self, now: Instant) -> bool {
-        self.used_until.is_some_and(|until| until > now + SHARE * SHARE_BURST)
+        self.share.tokens(SHARE, now) == 0
     }
 
     /// Records a successful write.
     pub(super) fn written(&mut self, now: Instant) {
         self.succeeded();
         self.written = Some(now);
-        let used_until = self.used_until.map_or(now, |until| until.max(now)) + SHARE;
-        self.used_until = Some(used_until.min(now + SHARE * (SHARE_BURST + 1)));
+        // Writes above the share take nothing, so that a quiet agent soon has a share again.
+        let _ = self.share.try_take(SHARE, now);
     }
 
     /// Records that nothing failed.
@@ -67,7 +67,7 @@ impl Backoff {
 
     /// Records a failure. Returns when to try again.
     pub(super) fn failed(&mut self, now: Instant) -> Instant {
-        let retry_at = now + (FIRST_RETRY * (1 << self.failures.min(6))).min(MAX_RETRY);
+        let retry_at = now + retry_delay(FIRST_RETRY, self.failures, MAX_RETRY);
         self.failures = self.failures.saturating_add(1);
         self.retry_at = Some(retry_at);
         retry_at
@@ -75,7 +75,7 @@ impl Backoff {
 
     /// Returns whether this state no longer has any effect, so that it can be removed.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
-        self.used_until.is_none_or(|until| until <= now) && self.failures == 0
+        self.share.tokens(SHARE, now) == SHARE.burst && self.failures == 0
     }
 }
 

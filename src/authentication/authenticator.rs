@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use http::{HeaderMap, header::AUTHORIZATION};
 use jiff::Timestamp;
 use kube::Client;
-use opamp::{InstanceUid, now::Now};
+use opamp::{InstanceUid, time::Now};
 use opamp_server::{ConnectionRefusal, Peer};
 use parking_lot::Mutex;
 use rustls::DistinguishedName;

@@ -6,12 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::rate::Rate;
+use opamp::time::{Rate, TokenBucket};
+
 use crate::api::identity::network_of;
 
 /// Ten agents behind one address may have a wrong credential at once. Then one attempt per second is checked. At
 /// this rate, guessing a 64-bit token is hopeless, and guessing a password that is not in a dictionary takes years.
-const RATE: Rate = Rate::new(10, Duration::from_secs(1));
+const RATE: Rate = Rate { burst: 10, interval: Duration::from_secs(1) };
 /// Maximum number of sources that are remembered. Above it, the half with the fewest failures is forgotten.
 const MAX_SOURCES: usize = 10_000;
 
@@ -19,23 +20,22 @@ const MAX_SOURCES: usize = 10_000;
 /// subscriber each.
 #[derive(Debug, Default)]
 pub(super) struct FailureLimiter {
-    used_until: HashMap<IpAddr, Instant>,
+    buckets: HashMap<IpAddr, TokenBucket>,
 }
 
 impl FailureLimiter {
     /// Returns how long a client must wait, or `None` if its next attempt is checked.
     pub(super) fn retry_after(&self, client: SocketAddr, now: Instant) -> Option<Duration> {
-        RATE.wait(*self.used_until.get(&network_of(client.ip()))?, now)
+        Some(self.buckets.get(&network_of(client.ip()))?.empty_until(RATE, now)? - now)
     }
 
     /// Records a failed attempt.
     pub(super) fn record(&mut self, client: SocketAddr, now: Instant) {
-        let used_until = self.used_until.entry(network_of(client.ip())).or_insert(now);
-        *used_until = RATE.consume(*used_until, now);
-        if self.used_until.len() > MAX_SOURCES {
-            let mut times: Vec<_> = self.used_until.values().copied().collect();
-            let median = *times.select_nth_unstable(MAX_SOURCES / 2).1;
-            self.used_until.retain(|_, used_until| *used_until > median);
+        self.buckets.entry(network_of(client.ip())).or_default().take(1, RATE, now);
+        if self.buckets.len() > MAX_SOURCES {
+            let mut buckets: Vec<_> = self.buckets.values().copied().collect();
+            let median = *buckets.select_nth_unstable(MAX_SOURCES / 2).1;
+            self.buckets.retain(|_, bucket| *bucket > median);
         }
     }
 }
@@ -88,7 +88,7 @@ mod tests {
         (0..10).for_each(|_| failures.record(guesser, start));
         for number in 0..50_000_u32 {
             failures.record(((0x0a00_0000 + number).to_be_bytes(), 4711).into(), start);
-            assert!(failures.used_until.len() <= MAX_SOURCES);
+            assert!(failures.buckets.len() <= MAX_SOURCES);
         }
         assert!(failures.retry_after(guesser, start).is_some());
     }

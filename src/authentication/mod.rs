@@ -37,7 +37,6 @@ mod failure_limiter;
 mod fleet_events;
 mod metrics;
 pub mod principal;
-mod rate;
 mod refusal;
 mod secret_watcher;
 mod service_account;

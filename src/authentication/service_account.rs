@@ -8,13 +8,13 @@ use std::{
 
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
 use kube::{Api, Client, api::PostParams};
+use opamp::time::{Rate, TokenBucket};
 use parking_lot::Mutex;
 use tokio::{sync::Mutex as AsyncMutex, time::timeout};
 
 use super::{
     error::AuthenticationError,
     metrics::{AuthenticationMetrics, ReviewOutcome},
-    rate::Rate,
     token_claims::{Claims, account, parse_audience},
 };
 use crate::{
@@ -33,7 +33,7 @@ const MAX_CACHED_ANSWERS: usize = 10_000;
 const MAX_CONCURRENT_REVIEWS: usize = 16;
 /// A replica that starts reviews the tokens of all its agents. This rate leaves capacity for other clients of the API
 /// server.
-const RATE: Rate = Rate::new(500, Duration::from_millis(10));
+const RATE: Rate = Rate { burst: 500, interval: Duration::from_millis(10) };
 /// Maximum wait in the queue. A longer wait says nothing about the API server, only about the number of clients.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of the request. Together with [`QUEUE_TIMEOUT`] it is shorter than the server's timeout for authentication,
@@ -54,7 +54,7 @@ struct CachedTokenReview {
 #[derive(Debug)]
 struct ReviewState {
     answers: HashMap<SecretDigest, CachedTokenReview>,
-    used_until: Instant,
+    reviews: TokenBucket,
     unreachable_until: Instant,
 }
 
@@ -78,11 +78,7 @@ impl ReviewState {
         if let Some(result) = self.cached_result(token, now) {
             return Some(result);
         }
-        if RATE.wait(self.used_until, now).is_some() {
-            return Some(self.last_accepted(token));
-        }
-        self.used_until = RATE.consume(self.used_until, now);
-        None
+        self.reviews.try_take(RATE, now).is_err().then(|| self.last_accepted(token))
     }
 
     fn remember(&mut self, token: SecretDigest, result: TokenReviewResult, now: Instant) {
@@ -111,7 +107,7 @@ pub(super) struct TokenReviewer {
 
 impl TokenReviewer {
     pub(super) fn new(client: Client, metrics: AuthenticationMetrics) -> Self {
-        let state = ReviewState { answers: HashMap::new(), used_until: now(), unreachable_until: now() };
+        let state = ReviewState { answers: HashMap::new(), reviews: TokenBucket::default(), unreachable_until: now() };
         Self {
             api: Api::all(client),
             state: Mutex::new(state),
@@ -264,7 +260,8 @@ mod tests {
     #[test]
     fn token_review_cache_is_bounded_and_evicts_refused_tokens_first() {
         let now = now();
-        let mut state = ReviewState { answers: HashMap::new(), used_until: now, unreachable_until: now };
+        let mut state =
+            ReviewState { answers: HashMap::new(), reviews: TokenBucket::default(), unreachable_until: now };
         let token = |number: u64| {
             let mut digest = [0; 32];
             digest[..8].copy_from_slice(&number.to_be_bytes());

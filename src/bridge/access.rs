@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 
 use opamp::{
     InstanceUid,
-    now::Now,
     session::{self, Channel, Outbound},
+    time::Now,
 };
 use opamp_server::{CloseReason, Connection, ConnectionAction, ConnectionTransport, Exchange};
 

@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
-use opamp::{InstanceUid, now::Now};
+use opamp::{InstanceUid, time::Now};
 use opamp_server::Connection;
 
 use super::{

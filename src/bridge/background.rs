@@ -8,8 +8,8 @@ use std::{
 
 use opamp::{
     InstanceUid,
-    now::Now,
     session::{Channel, SILENCE_LIMIT},
+    time::Now,
 };
 use tokio::{
     sync::broadcast::error::RecvError,

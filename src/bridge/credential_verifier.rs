@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::{FutureExt as _, future::BoxFuture};
 use http::HeaderMap;
 use jiff::Timestamp;
-use opamp::{InstanceUid, now::Now};
+use opamp::{InstanceUid, time::Now};
 use opamp_server::{ConnectionRefusal, Peer};
 use tokio::sync::watch;
 

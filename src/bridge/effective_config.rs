@@ -9,7 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use opamp::reports::EffectiveConfigSummary;
+use opamp::{
+    reports::EffectiveConfigSummary,
+    time::{Rate, TokenBucket},
+};
 
 use crate::{
     agent_status::agent_view::{EffectiveConfigTextView as TextView, EffectiveConfigView},
@@ -23,16 +26,14 @@ use crate::{
 const REQUEST_INTERVAL: Duration = Duration::from_secs(900);
 /// Maximum number of texts of one agent that are redacted in a row, and the time until the next one. A well-behaved
 /// agent reports one text when it connects and one after each change. A malicious agent must not keep a CPU busy.
-const MAX_BURST: u32 = 5;
-const TEXT_INTERVAL: Duration = Duration::from_secs(10);
+const TEXT_RATE: Rate = Rate { burst: 5, interval: Duration::from_secs(10) };
 
 /// The state of the text of one agent.
 #[derive(Debug, Default)]
 pub(super) struct KeptEffectiveConfig {
     submitted: Option<Box<SubmittedText>>,
     requested_at: Option<Instant>,
-    /// The time until which the accepted texts use up the agent's limit.
-    limit_used_until: Option<Instant>,
+    accepted_texts: TokenBucket,
 }
 
 /// A text that was submitted to the store.
@@ -61,12 +62,7 @@ impl KeptEffectiveConfig {
             }
         }
         self.submitted = None;
-        let used = self.limit_used_until.map_or(now, |used| used.max(now));
-        if used.saturating_duration_since(now) > TEXT_INTERVAL * (MAX_BURST - 1) {
-            return false;
-        }
-        self.limit_used_until = Some(used + TEXT_INTERVAL);
-        true
+        self.accepted_texts.try_take(TEXT_RATE, now).is_ok()
     }
 
     /// Records the result of submitting a text. If the queue was full, the agent is asked for the text again later.

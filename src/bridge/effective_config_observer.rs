@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use opamp::{InstanceUid, now::Now, reports::EffectiveConfigText};
+use opamp::{InstanceUid, reports::EffectiveConfigText, time::Now};
 
 use super::{Bridge, agent_state::AgentState, effective_config::stores_texts};
 use crate::{

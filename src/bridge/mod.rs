@@ -46,8 +46,8 @@ pub use credential_verifier::CredentialVerifier;
 pub use metrics::SessionMetrics;
 use opamp::{
     InstanceUid,
-    now::Now,
     session::{Changed, Channel, Effects, Outbound, ReidentificationReason, Reidentified},
+    time::Now,
 };
 use opamp_server::{CloseReason, Connection, ConnectionTransport, ServerCertificate, now};
 use parking_lot::Mutex;

@@ -4,9 +4,9 @@ use std::{collections::HashMap, time::Duration};
 
 use opamp::{
     InstanceUid,
-    now::Now,
     session::Outbound,
     shares::{ShareKey, ShareUsage},
+    time::Now,
 };
 
 use super::{

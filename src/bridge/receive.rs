@@ -12,9 +12,9 @@ use opamp::{
     InstanceUid,
     heartbeat::Heartbeat,
     inbound::{Inbound, decode},
-    now::Now,
     offers::Offer,
     session::{self, Channel, Outbound},
+    time::Now,
     violation::Violation,
 };
 use opamp_server::{

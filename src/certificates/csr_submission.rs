@@ -95,7 +95,7 @@ fn answer_repeated(
         return None;
     }
     if let Some(refused) = &known.refusal {
-        let period = MIN_REFUSAL_PERIOD.saturating_mul(2_u32.saturating_pow(known.attempt)).min(MAX_REFUSAL_PERIOD);
+        let period = opamp::time::retry_delay(MIN_REFUSAL_PERIOD, known.attempt, MAX_REFUSAL_PERIOD);
         let is_recent = now < saturating_add(refused.refused_at, period);
         return is_recent.then(|| CertificateRequestSubmission::Refused(refused.reason.clone()));
     }

@@ -20,7 +20,6 @@ const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Retry delay after a failed write. It doubles with each failure, up to 30 s.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
-const MOST_DOUBLINGS: u32 = 5;
 const LONGEST_RETRY: Duration = Duration::from_secs(30);
 
 /// The kinds that the leader reconciles.
@@ -148,7 +147,7 @@ impl<K: Resource, R> ReconciledObject<K, R> {
     /// Records that a plan could not be applied.
     pub fn record_failure(&mut self, now: Instant) {
         self.last_response = None;
-        let wait = (FIRST_RETRY * (1 << self.failures.min(MOST_DOUBLINGS))).min(LONGEST_RETRY);
+        let wait = opamp::time::retry_delay(FIRST_RETRY, self.failures, LONGEST_RETRY);
         self.failures = self.failures.saturating_add(1);
         self.not_before = Some(now + wait);
     }

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use opamp::time::{Rate, TokenBucket, retry_delay};
+
 use super::RequestError;
 
-/// The minimum rate. Each 429 response halves the rate, and without a minimum a busy server would stop all writes.
-const MIN_RATE: f64 = 1.0;
-/// The time after the last 429 response until the full rate is restored.
-const RECOVERY: Duration = Duration::from_secs(60);
+/// Each 429 response halves the rate. It doubles again after each such period without one.
+const RECOVERY: Duration = Duration::from_secs(10);
 /// The server rejects concurrent requests together, so 429 responses within this time count as one.
 const THROTTLE_WINDOW: Duration = Duration::from_secs(1);
 /// The maximum `Retry-After` that is respected.
@@ -32,118 +32,87 @@ impl Default for RateLimits {
     }
 }
 
-/// A token bucket. Each create, patch or delete request takes one token.
+/// The budget of writes. Each create, patch or delete request takes one token, or more while the server is overloaded.
 #[derive(Debug)]
 pub struct RateLimiter {
     limits: RateLimits,
-    tokens: f64,
-    rate: f64,
-    refilled_at: Instant,
-    paused_until: Option<Instant>,
-    throttled_at: Option<Instant>,
+    bucket: TokenBucket,
+    paused_until: Instant,
+    /// The time of the last 429 response, and the cost of a write directly after it.
+    throttled: Option<(Instant, u32)>,
     failed_probes: u32,
 }
 
 impl RateLimiter {
-    /// Creates a full bucket.
-    #[must_use]
+    /// Creates a full budget.
     pub fn new(limits: RateLimits, now: Instant) -> Self {
-        Self {
-            limits,
-            tokens: f64::from(limits.burst),
-            rate: f64::from(limits.per_second),
-            refilled_at: now,
-            paused_until: None,
-            throttled_at: None,
-            failed_probes: 0,
-        }
+        Self { limits, bucket: TokenBucket::default(), paused_until: now, throttled: None, failed_probes: 0 }
     }
 
-    /// Takes a token. Returns `Err` with the time of the next attempt if there is none.
+    /// Takes one write from the budget. Returns `Err` with the time of the next attempt if the budget has none.
     pub fn take(&mut self, now: Instant) -> Result<(), Instant> {
-        self.refill(now);
-        if let Some(until) = self.paused_until.filter(|until| *until > now) {
-            return Err(until);
+        if self.paused_until > now {
+            return Err(self.paused_until);
         }
-        if self.tokens < 1.0 {
-            return Err(now + Duration::from_secs_f64((1.0 - self.tokens) / self.rate) + Duration::from_millis(1));
-        }
-        self.tokens -= 1.0;
+        self.bucket.try_take(self.rate(), now)?;
+        self.bucket.take(self.cost(now) - 1, self.rate(), now);
         Ok(())
     }
 
-    /// Returns a token that was not needed.
-    pub fn refund(&mut self) {
-        self.tokens = (self.tokens + 1.0).min(f64::from(self.limits.burst));
+    /// Puts back a write that was not needed.
+    pub fn refund(&mut self, now: Instant) {
+        self.bucket.refund(self.cost(now), self.rate());
     }
 
     /// Adapts the rate to the result of a request.
     pub fn record(&mut self, error: Option<&RequestError>, now: Instant) {
-        match error {
-            Some(RequestError::Throttled { retry_after }) => {
-                self.failed_probes = 0;
-                self.slow_down(*retry_after, now);
-            }
-            Some(RequestError::Unreachable(_) | RequestError::NoAnswer) => self.pause_for_outage(now),
-            None
-            | Some(
-                RequestError::Conflict
-                | RequestError::AlreadyExists
-                | RequestError::NotFound
-                | RequestError::Uncertain(_)
-                | RequestError::Refused(_),
-            ) => self.failed_probes = 0,
+        if let Some(RequestError::Unreachable(_) | RequestError::NoAnswer) = error {
+            return self.pause_for_outage(now);
+        }
+        self.failed_probes = 0;
+        if let Some(RequestError::Throttled { retry_after }) = error {
+            self.slow_down(*retry_after, now);
         }
     }
 
     /// Handles a 429 response: halves the rate, ends any burst, and pauses for the time in `Retry-After`.
     fn slow_down(&mut self, retry_after: Option<Duration>, now: Instant) {
-        self.refill(now);
-        self.pause(retry_after.unwrap_or_default().min(MAX_RETRY_AFTER), now);
-        if self.throttled_at.is_some_and(|at| now < at + THROTTLE_WINDOW) {
-            return;
+        self.paused_until = self.paused_until.max(now + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER));
+        if self.throttled.is_none_or(|(at, _)| now >= at + THROTTLE_WINDOW) {
+            // One write per second remains, so that a busy server cannot stop all writes.
+            self.throttled = Some((now, self.cost(now).saturating_mul(2).min(self.limits.per_second)));
+            self.bucket.take(self.available_tokens(now).saturating_sub(self.limits.per_second), self.rate(), now);
         }
-        self.throttled_at = Some(now);
-        self.rate = (self.rate / 2.0).max(MIN_RATE);
-        self.tokens = self.tokens.min(self.rate);
     }
 
     /// Handles an unreachable server: pauses for a short time, which grows to 2 s. The tokens stay, so that all pending
     /// writes can follow as soon as the server is back.
     fn pause_for_outage(&mut self, now: Instant) {
-        self.refill(now);
-        if self.paused_until.is_some_and(|until| until > now) {
-            return;
+        if self.paused_until <= now {
+            self.paused_until = now + retry_delay(FIRST_PAUSE, self.failed_probes, MAX_PAUSE);
+            self.failed_probes = self.failed_probes.saturating_add(1);
         }
-        self.pause((FIRST_PAUSE * (1 << self.failed_probes.min(3))).min(MAX_PAUSE), now);
-        self.failed_probes = self.failed_probes.saturating_add(1);
     }
 
-    /// Returns whether the last request found the server unreachable. If so, send only one request at a time until the
-    /// server answers.
-    #[must_use]
+    /// Returns whether the last request found the server unreachable.
     pub fn is_probing(&self) -> bool {
         self.failed_probes > 0
     }
 
-    /// Returns the number of available tokens, for the metric.
-    #[must_use]
-    pub fn available_tokens(&mut self, now: Instant) -> f64 {
-        self.refill(now);
-        self.tokens
+    /// Returns the number of available tokens.
+    pub fn available_tokens(&self, now: Instant) -> u32 {
+        self.bucket.tokens(self.rate(), now)
     }
 
-    fn pause(&mut self, length: Duration, now: Instant) {
-        let until = now + length;
-        self.paused_until = Some(self.paused_until.map_or(until, |previous| previous.max(until)));
+    fn rate(&self) -> Rate {
+        Rate::per_second(self.limits.per_second, self.limits.burst)
     }
 
-    fn refill(&mut self, now: Instant) {
-        let elapsed = now.saturating_duration_since(self.refilled_at).as_secs_f64();
-        self.refilled_at = self.refilled_at.max(now);
-        let whole = f64::from(self.limits.per_second);
-        self.tokens = (self.tokens + elapsed * self.rate).min(f64::from(self.limits.burst));
-        self.rate = (self.rate + elapsed * whole / RECOVERY.as_secs_f64()).min(whole);
+    /// Returns how many tokens a write takes.
+    fn cost(&self, now: Instant) -> u32 {
+        let Some((at, cost)) = self.throttled else { return 1 };
+        let periods = now.saturating_duration_since(at).as_secs() / RECOVERY.as_secs();
+        (cost >> periods.min(31)).max(1)
     }
 }
 
@@ -162,7 +131,7 @@ mod tests {
         assert_eq!(spend_all(&mut budget, start), 2_000);
         let again = budget.take(start).expect_err("empty");
         assert!(again > start && again <= start + Duration::from_millis(25), "one token of 50 a second");
-        assert!(budget.take(again).is_ok(), "what was promised is kept");
+        assert!(budget.take(again).is_ok(), "a token is available at the returned time");
         assert_eq!(spend_all(&mut budget, again + Duration::from_secs(2)), 100);
         assert_eq!(spend_all(&mut budget, again + Duration::from_secs(3_600)), 2_000, "never more than the burst");
     }
@@ -174,7 +143,7 @@ mod tests {
         for _ in 0..16 {
             budget.slow_down(None, start);
         }
-        assert_eq!(spend_all(&mut budget, start), 25, "sixteen in flight are one refusal");
+        assert_eq!(spend_all(&mut budget, start), 25, "concurrent 429 responses count as one");
         let slow = spend_all(&mut budget, start + Duration::from_secs(1));
         assert!((25..30).contains(&slow), "{slow}");
         let recovered = start + Duration::from_secs(61);
@@ -212,7 +181,7 @@ mod tests {
         while now < end {
             match budget.take(now) {
                 Ok(()) => {
-                    budget.refund();
+                    budget.refund(now);
                     budget.pause_for_outage(now);
                     assert!(budget.is_probing());
                 }

@@ -128,7 +128,7 @@ impl ApiRequests {
 
     /// Returns a write that was not needed.
     pub fn refund(&self) {
-        self.budget.lock().refund();
+        self.budget.lock().refund(now());
     }
 
     /// Returns whether the last request found the server unreachable. If so, send only one request at a time until the
@@ -141,7 +141,7 @@ impl ApiRequests {
     /// Returns the number of writes that the budget permits now, for the metric.
     #[must_use]
     pub fn available_writes(&self) -> f64 {
-        self.budget.lock().available_tokens(now())
+        self.budget.lock().available_tokens(now()).into()
     }
 }
 

@@ -3,13 +3,12 @@
 //! The server rejects a client before the upgrade if it cannot serve the client: clients retry a rejected handshake
 //! with back-off, but reconnect immediately after an accepted connection is closed.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
-use opamp::shares::{FairShares, ShareKey};
+use opamp::{
+    shares::{FairShares, ShareKey},
+    time::{Rate, TokenBucket},
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, Semaphore},
@@ -17,9 +16,6 @@ use tokio::{
 };
 
 use super::{limits::Limits, listener_context::now};
-
-/// Timers are late by up to a millisecond, so the server may catch up with the handshakes of this period.
-const HANDSHAKE_CATCH_UP: Duration = Duration::from_millis(10);
 
 /// Open connections above [`Limits::connections`] that cannot become WebSockets. A full replica uses them to answer
 /// requests.
@@ -32,9 +28,9 @@ pub struct Admission {
     unreported: Arc<Mutex<FairShares>>,
     /// The places of the handshakes that wait for their turn.
     handshake_places: Semaphore,
-    /// When the next handshake may continue. The others wait for this lock in order.
-    next_handshake: tokio::sync::Mutex<Instant>,
-    handshake_spacing: Duration,
+    /// Handshakes wait for this lock in order.
+    handshakes: tokio::sync::Mutex<TokenBucket>,
+    handshake_rate: Rate,
 }
 
 /// All open connections.
@@ -90,8 +86,9 @@ impl Admission {
             open: Arc::new(Mutex::new(open)),
             unreported: Arc::new(Mutex::new(FairShares::new(limits.unreported))),
             handshake_places: Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS)),
-            next_handshake: tokio::sync::Mutex::new(now().instant),
-            handshake_spacing: Duration::from_secs(1) / rate,
+            handshakes: tokio::sync::Mutex::default(),
+            // Timers are late by up to a millisecond, so the server may catch up with the handshakes of 10 ms.
+            handshake_rate: Rate::per_second(rate, rate.div_ceil(100)),
         }
     }
 
@@ -112,13 +109,10 @@ impl Admission {
     /// disconnects leaves its place to the next one.
     pub async fn handshake_turn(&self) -> bool {
         let Ok(_place) = self.handshake_places.try_acquire() else { return false };
-        let mut next = self.next_handshake.lock().await;
-        if *next > now().instant {
-            sleep_until((*next).into()).await;
+        let mut bucket = self.handshakes.lock().await;
+        while let Err(next) = bucket.try_take(self.handshake_rate, now().instant) {
+            sleep_until(next.into()).await;
         }
-        // Only now, so that a client that disconnects while it waits uses up nothing.
-        let caught_up = now().instant.checked_sub(HANDSHAKE_CATCH_UP).unwrap_or(*next);
-        *next = caught_up.max(*next) + self.handshake_spacing;
         true
     }
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use opamp::{InstanceUid, now::Now, session::Outbound, violation::Violation};
+use opamp::{InstanceUid, session::Outbound, time::Now, violation::Violation};
 
 use super::{
     connection::{AuthenticatedClient, CloseReason, Connection},

@@ -11,7 +11,7 @@
 //! | `accept`, `proxies`, `tls` | identify the peer: PROXY header, TLS handshake, client certificate |
 //! | `http` | requests, responses and WebSocket handshakes |
 //! | `websocket` | frames and the lifecycle of a WebSocket |
-//! | `admission`, `pacing`, `limits`, `message_memory`, `drain` | limit connections, rates, durations and memory |
+//! | `admission`, `limits`, `message_memory`, `drain` | limit connections, rates, durations and memory |
 //! | [`admin`] | `/healthz`, `/readyz`, `/metrics` and `/crl` on a separate port |
 //!
 //! One task serves each connection, without channels. Other tasks signal it through its [`Connection`].
@@ -30,7 +30,6 @@ mod listener;
 mod listener_context;
 mod message_memory;
 mod metrics;
-mod pacing;
 mod peer;
 mod proxies;
 mod stream;

@@ -104,3 +104,21 @@ impl Default for Limits {
         }
     }
 }
+
+/// Returns how many messages a message of `bytes` bytes counts as: decoding a large message takes as long as decoding
+/// many small ones.
+pub fn message_cost(bytes: usize) -> u32 {
+    u32::try_from(1 + bytes / (4 << 10)).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_cost_grows_with_its_size() {
+        for (bytes, cost) in [(0, 1), (4_095, 1), (4_096, 2), (4 << 20, 1_025)] {
+            assert_eq!(message_cost(bytes), cost, "{bytes} bytes");
+        }
+    }
+}

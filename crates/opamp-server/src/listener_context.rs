@@ -10,7 +10,10 @@ use std::{
 
 use http::request::Parts;
 use jiff::Timestamp;
-use opamp::{now::Now, session::ConnectionId};
+use opamp::{
+    session::ConnectionId,
+    time::{Now, Rate},
+};
 use rand::RngExt;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::task::TaskTracker;
@@ -33,6 +36,8 @@ use super::{
 /// The configuration and the shared state of one listener.
 pub struct ListenerContext {
     pub limits: Limits,
+    /// The rate of the messages of one connection.
+    pub message_rate: Rate,
     /// The URL path that serves OpAMP, without a trailing slash.
     pub path: String,
     pub tls: Option<ListenerTls>,
@@ -56,6 +61,7 @@ impl ListenerContext {
         let Endpoint { address: _, path, tls, proxies } = endpoint;
         Self {
             path: path.trim_end_matches('/').to_owned(),
+            message_rate: Rate::per_second(limits.messages_per_second, limits.message_burst),
             tls,
             proxies,
             agents,

@@ -3,14 +3,12 @@
 //!
 //! This crate does no I/O and does not depend on `async` or Kubernetes. Callers pass in the time and the offer.
 
-pub mod backoff;
 pub mod capabilities;
 mod channel;
 pub mod frame;
 pub mod heartbeat;
 pub mod inbound;
 pub mod instance_uid;
-pub mod now;
 pub mod offers;
 pub mod reports;
 pub mod session;
@@ -18,6 +16,7 @@ pub mod shares;
 #[cfg(test)]
 mod tests;
 pub mod text;
+pub mod time;
 pub mod violation;
 
 /// The messages generated from `proto/opamp/v1`.

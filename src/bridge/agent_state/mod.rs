@@ -13,11 +13,11 @@ use std::{
 use jiff::Timestamp;
 use opamp::{
     InstanceUid,
-    now::Now,
     offers::{CertificateRequests, ConfigHash, ConnectionSettingsHash, Offer},
     reports::{FailedOffer, OfferState},
     session::{Channel, Liveness, RestoredState, Session},
     shares::ShareKey,
+    time::Now,
 };
 
 use crate::{api::identity::Identity, authentication::principal::Principal};

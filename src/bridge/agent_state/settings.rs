@@ -1,8 +1,8 @@
 //! The connection settings of an agent.
 
 use opamp::{
-    now::Now,
     offers::connection_settings::{Recipient, Transport},
+    time::Now,
 };
 
 use super::{

@@ -12,8 +12,8 @@ use http::Uri;
 use opamp::{
     InstanceUid,
     messages::AgentCapabilities as Capability,
-    now::Now,
     offers::{CertificateRequests, ConnectionSettingsHash, ConnectionSettingsOffer, connection_settings::Recipient},
+    time::Now,
 };
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;

@@ -8,7 +8,7 @@ use std::{
 
 use futures::future::BoxFuture;
 use jiff::Timestamp;
-use opamp::{InstanceUid, backoff::retry_delay};
+use opamp::{InstanceUid, time::retry_delay};
 use opamp_server::now;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::timeout_at};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use opamp::{InstanceUid, now::Now, session::ProcessedMessage};
+use opamp::{InstanceUid, session::ProcessedMessage, time::Now};
 
 use super::{
     super::{Bridge, agent_state::AgentState, now},

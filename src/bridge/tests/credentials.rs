@@ -8,7 +8,7 @@ use jiff::{Timestamp, ToSpan as _};
 use opamp::{
     InstanceUid,
     messages::{RetryInfo, ServerToAgent, server_error_response::Details},
-    now::Now,
+    time::Now,
 };
 use opamp_server::{ConnectionRefusal, Peer};
 use parking_lot::Mutex;

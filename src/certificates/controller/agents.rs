@@ -169,7 +169,7 @@ impl CertificateController {
                 CertificateStepOutcome::Failed(subject, why) => {
                     // The delay doubles with each failure, from 5 s up to 40 s.
                     let failures = self.step_retries.get(&subject).map_or(0, |retry| retry.failures);
-                    let at = now + STEP_RETRY_DELAY * (1 << failures.min(3));
+                    let at = now + opamp::time::retry_delay(STEP_RETRY_DELAY, failures, STEP_RETRY_DELAY * 8);
                     self.step_retries.insert(subject, StepRetry { failures: failures + 1, at });
                     last = Some(why);
                 }

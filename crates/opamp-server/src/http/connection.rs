@@ -11,6 +11,7 @@ use std::{
 
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
+use opamp::time::{Rate, TokenBucket};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -22,7 +23,6 @@ use super::{
         admission::Slot,
         connection::ConnectionTransport,
         listener_context::{ListenerContext, now},
-        pacing::{TokenBucket, tokens},
         peer::Peer,
         proxies::CertificateHeader,
         stream::{PrefixedStream, Stream, linger, read_first_bytes},
@@ -162,7 +162,7 @@ impl RequestProgress {
         let limits = &shared.limits;
         Self(Mutex::new(RequestProgressState {
             phase: Phase::Head(now + limits.head_timeout),
-            bucket: TokenBucket::new(limits.messages_per_second, limits.message_burst, now),
+            bucket: TokenBucket::default(),
             handshake: None,
         }))
     }
@@ -177,14 +177,9 @@ impl RequestProgress {
         self.0.lock().phase = Phase::Idle(until);
     }
 
-    /// Returns when the server may handle the next request, or `None` if it may do so now.
-    pub fn pace(&self, now: Instant) -> Option<Instant> {
-        self.0.lock().bucket.take(tokens(0), now)
-    }
-
-    /// Charges a message of `bytes` bytes to the connection. The next request waits accordingly.
-    pub fn charge(&self, bytes: usize, now: Instant) {
-        let _ = self.0.lock().bucket.take(tokens(bytes) - tokens(0), now);
+    /// Counts messages towards the rate of the connection. Returns until when the connection exceeds the rate.
+    pub fn charge(&self, messages: u32, rate: Rate) -> Option<Instant> {
+        self.0.lock().bucket.take(messages, rate, now().instant)
     }
 
     /// Stores a handshake that opens a WebSocket. hyper no longer handles the connection after that.

@@ -18,6 +18,7 @@ use super::{
     super::{
         admission::Slot,
         connection::ConnectionTransport,
+        limits::message_cost,
         listener_context::{ListenerContext, now},
         peer::Peer,
         proxies::{CertificateHeader, HeaderError, take_certificates},
@@ -83,7 +84,7 @@ impl Router {
 
     /// Serves a request within the message rate of the connection.
     async fn serve(&self, mut parts: Parts, body: Incoming) -> Result<OpampHttpResponse, Rejection> {
-        if let Some(turn) = self.progress.pace(now().instant) {
+        if let Some(turn) = self.progress.charge(1, self.shared.message_rate) {
             sleep_until(turn.into()).await;
         }
         let peer = self.peer(&mut parts.headers)?;
@@ -110,7 +111,8 @@ impl Router {
             Coding::Identity => received.finish().map_err(BodyError::from)?,
             Coding::Gzip => coding::inflate(received, shared.new_message(), &shared.compression_permits).await?,
         };
-        self.progress.charge(payload.len(), now().instant);
+        // The request has already counted as one message. The next request waits for the rest.
+        self.progress.charge(message_cost(payload.len()) - 1, shared.message_rate);
         let connection = shared.connection(ConnectionTransport::Http, principal, peer);
         let exchange = shared.agents.receive(&connection, payload, now());
         if let Some(violation) = &exchange.violation {

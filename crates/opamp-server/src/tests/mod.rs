@@ -23,7 +23,7 @@ use std::{
 use ::http::HeaderMap;
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
-use opamp::{InstanceUid, now::Now, session::Outbound, shares::ShareKey, violation::Violation};
+use opamp::{InstanceUid, session::Outbound, shares::ShareKey, time::Now, violation::Violation};
 use parking_lot::Mutex;
 use tokio::{
     io::{DuplexStream, duplex},

@@ -6,7 +6,7 @@ use std::{collections::VecDeque, sync::Arc, time::Instant};
 use bytes::Bytes;
 use opamp::{
     frame::{HEADER, strip_header},
-    now::Now,
+    time::{Now, TokenBucket},
     violation::{Violation, ViolationCounter},
 };
 
@@ -15,8 +15,8 @@ use super::{
         admission::UnreportedPermit,
         agents::{ConnectionAction, Exchange},
         connection::{CloseReason, Connection},
+        limits::message_cost,
         listener_context::ListenerContext,
-        pacing::{TokenBucket, tokens},
     },
     decoder::{Decoder, Event, read_short_message},
     encoder::{Outgoing, acknowledgement},
@@ -85,7 +85,7 @@ impl WebSocketState {
             decoder: Decoder::new(limits.message_bytes.saturating_add(LONGEST_HEADER), &shared.message_memory),
             unread: Vec::new(),
             outgoing: VecDeque::new(),
-            bucket: TokenBucket::new(limits.messages_per_second, limits.message_burst, now.instant),
+            bucket: TokenBucket::default(),
             violations: ViolationCounter::default(),
             paused_until: None,
             message_started_at: None,
@@ -294,7 +294,7 @@ impl WebSocketState {
     }
 
     fn charge_message(&mut self, bytes: usize, now: Now) {
-        self.paused_until = self.bucket.take(tokens(bytes), now.instant);
+        self.paused_until = self.bucket.take(message_cost(bytes), self.shared.message_rate, now.instant);
     }
 
     fn is_ready(&self) -> bool {

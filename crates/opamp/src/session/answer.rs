@@ -16,10 +16,10 @@ use super::{
 use crate::{
     channel::Channel,
     messages::{AgentCapabilities as Capability, ServerToAgentFlags},
-    now::Now,
     offers::{CertificateRequests, ConnectionSettingsHash, ConnectionSettingsOffer, Offer},
     reports::{OfferReport, OfferState},
     text::shorten,
+    time::Now,
 };
 
 /// What the last reply contained. A retransmission of the message gets the same again (AMB-03, RTY-02).

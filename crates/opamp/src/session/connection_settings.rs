@@ -13,9 +13,9 @@ use std::sync::Arc;
 use super::sent_offer::{OfferHistory, OfferTrigger};
 use crate::{
     messages::AgentCapabilities as Capability,
-    now::Now,
     offers::{ConnectionSettingsHash, ConnectionSettingsOffer, Offer},
     reports::{AgentRecord, FailedOffer},
+    time::Now,
 };
 
 /// The state of the connection settings offers. Most agents have none.

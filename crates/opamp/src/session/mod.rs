@@ -64,9 +64,9 @@ use self::{
 use crate::{
     InstanceUid,
     messages::AgentCapabilities as Capability,
-    now::Now,
     offers::{CertificateRequests, ConnectionSettingsHash},
     reports::{AgentRecord, Attributes, ComponentsSummary, FailedOffer},
+    time::Now,
 };
 
 /// The conversation with one agent.

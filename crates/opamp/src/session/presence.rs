@@ -7,7 +7,7 @@ use std::{
 
 use jiff::Timestamp;
 
-use crate::{channel::Channel, now::Now};
+use crate::{channel::Channel, time::Now};
 
 /// An agent that should send messages but is silent for this long is treated as disconnected, unless the caller sets
 /// another limit (AMB-12).

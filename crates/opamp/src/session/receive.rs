@@ -21,8 +21,8 @@ use crate::{
     channel::Channel,
     inbound::Inbound,
     messages::{AgentCapabilities as Capability, AgentToServer, AgentToServerFlags},
-    now::Now,
     offers::CertificateRequests,
+    time::Now,
 };
 
 /// How many messages may be lost, or go to other replicas, between two messages that arrive here.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::sent_offer::{OfferHistory, OfferTrigger};
 use crate::{
     messages::AgentCapabilities as Capability,
-    now::Now,
     offers::{ConfigHash, Offer, RemoteConfigOffer},
     reports::{AgentRecord, FailedOffer},
+    time::Now,
 };
 
 /// Returns the configuration if the next message must contain it, and records it as sent.

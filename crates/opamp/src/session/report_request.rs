@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::backoff::retry_delay;
+use crate::time::retry_delay;
 
 /// How long to wait for an answer before the first repetition. The delay doubles each time. Replies are rarely lost,
 /// and an agent that cannot answer must not send full reports all the time.

@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    backoff::retry_delay,
-    now::Now,
     reports::{FailedOffer, OfferReport, OfferState},
+    time::{Now, retry_delay},
 };
 
 /// How long to wait before an offer without a response is repeated. The delay doubles each time (AMB-24 requires at

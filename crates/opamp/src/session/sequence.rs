@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::inbound::PayloadDigest;
+use crate::{
+    inbound::PayloadDigest,
+    time::{Rate, TokenBucket},
+};
 
 /// The session requests a full report for up to this many consecutive gaps, then for at most one gap per
 /// [`GAP_INTERVAL`]. More gaps come from an agent that counts incorrectly or from two agents with the same instance UID.
@@ -67,20 +70,14 @@ impl Sequence {
 /// Limits how many gaps trigger a request for a full report.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct GapLimiter {
-    /// When all recorded gaps expire.
-    expires_at: Option<Instant>,
+    bucket: TokenBucket,
 }
 
 impl GapLimiter {
     /// Records a gap. If there were too many, returns the time before which the session must not request a report for
     /// this one.
     pub(super) fn record(&mut self, now: Instant) -> Option<Instant> {
-        let expires_at = self.expires_at.map_or(now, |expires_at| expires_at.max(now)) + GAP_INTERVAL;
-        if expires_at - now <= GAP_INTERVAL * MAX_GAP_BURST {
-            self.expires_at = Some(expires_at);
-            return None;
-        }
-        expires_at.checked_sub(GAP_INTERVAL * MAX_GAP_BURST)
+        self.bucket.try_take(Rate { burst: MAX_GAP_BURST, interval: GAP_INTERVAL }, now).err()
     }
 }
 
