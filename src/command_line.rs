@@ -9,7 +9,7 @@ use clap::{
 use opamp_server::Cidr;
 use tracing_subscriber::{EnvFilter, filter::ParseError};
 
-use crate::{certificates::profile::ServerName, kubernetes::ObjectKey};
+use crate::{certificates::server_names::parse_server_name, kubernetes::ObjectKey};
 
 /// `AgentFleet` is to telemetry agents what `Deployment` is to pods.
 #[derive(Debug, Parser)]
@@ -92,9 +92,9 @@ pub struct RunArguments {
     /// Additional names and addresses in the server certificate that the operator issues; ignored with --tls-secret
     #[arg(
         long, env = "OPAMP_OPERATOR_SERVER_NAMES", value_delimiter = ',', value_name = "A,B",
-        value_parser = ServerName::parse
+        value_parser = parse_server_name
     )]
-    pub server_names: Vec<ServerName>,
+    pub server_names: Vec<String>,
 
     /// Address and port of /healthz, /readyz, /metrics and /crl
     #[arg(long, env = "OPAMP_OPERATOR_ADMIN_LISTEN", default_value = "0.0.0.0:8080", value_name = "ADDRESS")]

@@ -9,8 +9,7 @@ use jiff::Timestamp;
 use opamp::InstanceUid;
 
 use super::{
-    certificate_secret::{AgentCertificate, CertificateHolder},
-    issuance_snapshot::Issuer,
+    certificate_secret::{AgentCertificate, CertificateHolder, Signer},
     serial::Serial,
 };
 use crate::log_limiter;
@@ -29,7 +28,7 @@ pub struct CertificateDecision {
 
 impl CertificateDecision {
     /// Returns the decision in a Secret, or `None` while its request has no answer.
-    pub fn from_secret(certificate: &AgentCertificate, issuer: Option<&Issuer>) -> Option<Self> {
+    pub fn from_secret(certificate: &AgentCertificate, signer: Option<Signer>) -> Option<Self> {
         let result = match (&certificate.refusal, &certificate.issued) {
             (Some(refusal), _) => Err(refusal.reason.clone()),
             (None, Some(bundle)) if !certificate.needs_answer() => {
@@ -37,7 +36,7 @@ impl CertificateDecision {
             }
             (None, _) => return None,
         };
-        Some(Self { issuer: issuer.map(Issuer::label), holder: certificate.holder(), result })
+        Some(Self { issuer: signer.map(Signer::label), holder: certificate.holder(), result })
     }
 
     /// Returns the refusal of a request for which no issuer was asked.
@@ -91,8 +90,8 @@ mod tests {
     use super::*;
     use crate::{
         certificates::{
-            csr::PublicKey,
             key::PrivateKey,
+            key::PublicKey,
             tests::{
                 at, authority,
                 certificate_secret::{holder, patched, request},
@@ -135,7 +134,7 @@ mod tests {
         tracing::subscriber::with_default(subscriber.finish(), || {
             record(
                 &CertificateDecision {
-                    issuer: Some(Issuer::Internal.label()),
+                    issuer: Some(Signer::Operator.label()),
                     holder: holder(1),
                     result: Ok((issued.serial.clone(), issued.not_after)),
                 },
@@ -178,7 +177,7 @@ mod tests {
 
     #[test]
     fn audit_log_reports_repeated_decisions_once_per_10_seconds() {
-        let (journal, start) = (CertificateAuditLog::default(), Instant::now());
+        let (log, start) = (CertificateAuditLog::default(), Instant::now());
         let decision = CertificateDecision::refusal(holder(1), "no");
         for (second, agent, expected) in [
             (0, 1, Some(1)),
@@ -189,12 +188,12 @@ mod tests {
             (11, 1, None),
             (21, 1, Some(2)),
         ] {
-            let count = journal.0.record(uid(agent), &decision, start + Duration::from_secs(second));
+            let count = log.0.record(uid(agent), &decision, start + Duration::from_secs(second));
             assert_eq!(count, expected, "agent {agent} after {second} s");
         }
-        let _ = journal.0.take_suppressed(start + Duration::from_secs(40));
+        let _ = log.0.take_suppressed(start + Duration::from_secs(40));
         let many = (0..5_000)
-            .filter_map(|_| journal.0.record(InstanceUid::generate(), &decision, start + Duration::from_secs(40)));
+            .filter_map(|_| log.0.record(InstanceUid::generate(), &decision, start + Duration::from_secs(40)));
         assert_eq!(many.count(), MAX_KINDS + 1);
     }
 }

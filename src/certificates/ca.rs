@@ -4,23 +4,27 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PublicKeyData, SerialNumber,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
 };
 use rustls_pki_types::CertificateDer;
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
 use super::{
-    key::{KeyId, PrivateKey},
+    agent_name::AgentName,
+    key::{KeyId, PrivateKey, PublicKey},
     pem::{PemError, read_certificates, write_certificates},
     serial::Serial,
+    server_names::SERVICE,
     x509::{CertificateFields, CertificateRole, saturating_add, saturating_sub, to_offset_date_time},
 };
 
 /// How long a generated CA is valid. An admin is expected to replace it long before it expires.
 const LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// How far certificates are backdated, for agents whose clocks are slow.
-pub(super) const BACKDATED: Duration = Duration::from_secs(300);
+pub(crate) const BACKDATED: Duration = Duration::from_secs(300);
+/// How long a server certificate is valid. It is renewed after two thirds of this time.
+pub const SERVER_LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 
 /// Why a CA cannot be loaded or cannot sign. No variant contains a key.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -79,7 +83,7 @@ pub struct Issued {
 /// A CA with its private key.
 pub struct CertificateAuthority {
     /// The CA's own certificate, then the CAs above it up to the root.
-    pub(super) certificates: Vec<CertificateDer<'static>>,
+    pub(crate) certificates: Vec<CertificateDer<'static>>,
     fields: CertificateFields,
     issuer: Issuer<'static, KeyPair>,
 }
@@ -155,13 +159,31 @@ impl CertificateAuthority {
         write_certificates(&self.certificates)
     }
 
-    pub(super) fn issuer(&self) -> &Issuer<'static, KeyPair> {
+    pub(crate) fn issuer(&self) -> &Issuer<'static, KeyPair> {
         &self.issuer
+    }
+
+    /// Issues the certificate of an agent, for a key that the agent or the operator generated.
+    pub fn issue_agent(
+        &self,
+        name: &AgentName,
+        key: &PublicKey,
+        lifetime: Duration,
+        now: Timestamp,
+    ) -> Result<Issued, AuthorityError> {
+        self.sign(agent_profile(name)?, &key.key, lifetime, now)
+    }
+
+    /// Generates a key for the server, and issues its certificate for these DNS names and IP addresses.
+    pub fn issue_server(&self, names: &[String], now: Timestamp) -> Result<(Issued, PrivateKey), AuthorityError> {
+        let (key, pair) = PrivateKey::generate()?;
+        let profile = profile(SERVICE, names, ExtendedKeyUsagePurpose::ServerAuth)?;
+        Ok((self.sign(profile, &pair, SERVER_LIFETIME, now)?, key))
     }
 
     /// Signs a certificate that is valid for `lifetime`, but not longer than the CA itself. The caller provides the
     /// profile. This function sets the serial number, the validity period, and that the certificate is not for a CA.
-    pub(super) fn sign(
+    pub(crate) fn sign(
         &self,
         mut profile: CertificateParams,
         key: &impl PublicKeyData,
@@ -193,12 +215,27 @@ impl CertificateAuthority {
     }
 }
 
+/// Returns the content of an agent certificate: the name of the agent, and client authentication as the only purpose.
+pub(super) fn agent_profile(name: &AgentName) -> Result<CertificateParams, rcgen::Error> {
+    let mut profile = profile(&name.uid.to_string(), &[], ExtendedKeyUsagePurpose::ClientAuth)?;
+    profile.subject_alt_names = vec![SanType::URI(name.to_string().try_into()?)];
+    Ok(profile)
+}
+
+fn profile(name: &str, hosts: &[String], purpose: ExtendedKeyUsagePurpose) -> Result<CertificateParams, rcgen::Error> {
+    let mut profile = CertificateParams::new(hosts)?;
+    profile.distinguished_name = common_name(name);
+    profile.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    profile.extended_key_usages = vec![purpose];
+    Ok(profile)
+}
+
 fn is_self_issued(certificate: &CertificateDer<'_>) -> bool {
     X509Certificate::from_der(certificate)
         .is_ok_and(|(_, certificate)| certificate.issuer().as_raw() == certificate.subject().as_raw())
 }
 
-pub(super) fn common_name(name: &str) -> DistinguishedName {
+pub(crate) fn common_name(name: &str) -> DistinguishedName {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::CommonName, name);
     subject
@@ -206,8 +243,40 @@ pub(super) fn common_name(name: &str) -> DistinguishedName {
 
 #[cfg(test)]
 mod tests {
+    use x509_parser::extensions::{GeneralName, ParsedExtension};
+
     use super::*;
-    use crate::certificates::tests::{AGENT_LIFETIME, at, intermediate, issue};
+    use crate::certificates::tests::{AGENT_LIFETIME, at, authority, intermediate, issue};
+
+    #[test]
+    fn agent_certificate_contains_its_uri_and_allows_only_client_auth() {
+        let (authority, issued) = (authority(), issue(&authority(), 0).unwrap());
+        let der = read_certificates(issued.chain.as_bytes()).unwrap().remove(0);
+        let (_, certificate) = X509Certificate::from_der(&der).unwrap();
+        assert_eq!(certificate.subject().to_string(), "CN=0190a5c4-7e2f-7cc0-8000-000000000001");
+        assert_eq!(certificate.validity().not_before.timestamp(), at(-300).as_second());
+        let mut seen = Vec::new();
+        for extension in certificate.extensions() {
+            seen.push(match extension.parsed_extension() {
+                ParsedExtension::SubjectAlternativeName(names) => match names.general_names[..] {
+                    [GeneralName::URI(uri)] => uri.to_owned(),
+                    ref other => panic!("{other:?}"),
+                },
+                ParsedExtension::BasicConstraints(constraints) => format!("CA:{}", constraints.ca),
+                ParsedExtension::KeyUsage(usage) => usage.to_string(),
+                ParsedExtension::ExtendedKeyUsage(usage) => {
+                    assert!(usage.client_auth && !usage.server_auth && !usage.any && usage.other.is_empty());
+                    "ClientAuth".to_owned()
+                }
+                ParsedExtension::AuthorityKeyIdentifier(_) | ParsedExtension::SubjectKeyIdentifier(_) => continue,
+                other => panic!("{other:?}"),
+            });
+        }
+        seen.sort();
+        let uri = "opamp://c/telemetry/edge/0190a5c4-7e2f-7cc0-8000-000000000001";
+        assert_eq!(seen, ["CA:false", "ClientAuth", "Digital Signature", uri]);
+        assert!(authority.fields().not_after > issued.not_after);
+    }
 
     #[test]
     fn generated_ca_can_be_loaded_from_its_secret() {

@@ -157,7 +157,7 @@ mod tests {
     use crate::certificates::{
         ca::CertificateAuthority,
         pem::read_certificates,
-        profile::server_names,
+        server_names::server_names,
         tests::{at, authority, intermediate, issue, name},
         x509::to_offset_date_time,
     };

@@ -9,19 +9,17 @@ use kube::ResourceExt as _;
 use rustls_pki_types::CertificateDer;
 
 use super::{
+    CA_KEY,
     agent_name::is_plain,
-    ca::{AuthorityError, CertificateAuthority},
     key::KeyId,
     pem::{PemError, read_certificates, write_certificates},
-    revocation_list::{RevocationListError, Revocations},
+    revocation_list::Revocations,
 };
 
 /// The name of the CA's Secret and of its ConfigMap.
 pub const CA_NAME: &str = "opamp-ca";
 /// The name of the ConfigMap with the revoked certificates.
 pub const REVOCATIONS_NAME: &str = "opamp-crl";
-/// Key in both the Secret and the ConfigMap of the CA: the trusted CAs, active and previous, in PEM.
-pub const BUNDLE_KEY: &str = "ca.crt";
 /// Key of the signed revocation list in PEM.
 pub const LIST_KEY: &str = "ca.crl";
 /// Key of the entries from which the list is signed.
@@ -35,20 +33,20 @@ pub const ISSUERS_ANNOTATION: &str = "opamp.dev/issuers";
 const NUMBER_ANNOTATION: &str = "opamp.dev/crl-number";
 const SIGNED_AT_ANNOTATION: &str = "opamp.dev/crl-signed-at";
 const SIGNED_BY_ANNOTATION: &str = "opamp.dev/crl-signed-by";
-pub(super) const MANAGED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/managed-by", "opamp-operator");
+pub(crate) const MANAGED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/managed-by", "opamp-operator");
 
 /// Why a ConfigMap of the operator cannot be parsed.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum PublishedError {
     /// The bundle is missing or invalid.
-    #[error("{BUNDLE_KEY}: {0}")]
+    #[error("{CA_KEY}: {0}")]
     Bundle(#[from] PemError),
     /// An annotation is missing or invalid.
     #[error("the annotation {0} is missing or invalid")]
     Annotation(&'static str),
     /// The list is missing or invalid.
-    #[error("{REVOKED_KEY}: {0}")]
-    List(#[from] RevocationListError),
+    #[error("{REVOKED_KEY} is not a valid list of revoked certificates")]
+    List,
 }
 
 /// The trusted CAs.
@@ -66,7 +64,7 @@ impl TrustedAuthorities {
     /// Returns the ConfigMap `opamp-ca` with these CAs.
     pub fn to_config_map(&self, namespace: &str) -> ConfigMap {
         let annotations = [(CLUSTER_ANNOTATION, self.cluster.clone()), (ISSUERS_ANNOTATION, write_keys(&self.issuers))];
-        let data = [(BUNDLE_KEY, write_certificates(&self.bundle))];
+        let data = [(CA_KEY, write_certificates(&self.bundle))];
         config_map(CA_NAME, namespace, annotations, data)
     }
 
@@ -74,7 +72,7 @@ impl TrustedAuthorities {
     pub fn read(config_map: &ConfigMap) -> Result<Self, PublishedError> {
         Ok(Self {
             cluster: annotation(config_map, CLUSTER_ANNOTATION, |name| is_plain(name).then(|| name.to_owned()))?,
-            bundle: read_certificates(value(config_map, BUNDLE_KEY).as_bytes())?,
+            bundle: read_certificates(value(config_map, CA_KEY).as_bytes())?,
             issuers: annotation(config_map, ISSUERS_ANNOTATION, read_keys)?,
         })
     }
@@ -96,17 +94,6 @@ pub struct PublishedRevocations {
 }
 
 impl PublishedRevocations {
-    /// Signs a list.
-    pub fn sign(
-        revocations: Revocations,
-        number: u64,
-        authority: &CertificateAuthority,
-        now: Timestamp,
-    ) -> Result<Self, AuthorityError> {
-        let list = revocations.sign(authority, number, now)?;
-        Ok(Self { number, signed_at: now, signed_by: authority.fields().key, revocations, list })
-    }
-
     /// Returns the ConfigMap `opamp-crl` with these revocations.
     pub fn to_config_map(&self, namespace: &str) -> ConfigMap {
         let annotations = [
@@ -124,19 +111,19 @@ impl PublishedRevocations {
             number: annotation(config_map, NUMBER_ANNOTATION, |text| text.parse().ok())?,
             signed_at: annotation(config_map, SIGNED_AT_ANNOTATION, |text| text.parse().ok())?,
             signed_by: annotation(config_map, SIGNED_BY_ANNOTATION, KeyId::parse)?,
-            revocations: Revocations::parse(value(config_map, REVOKED_KEY))?,
+            revocations: Revocations::parse(value(config_map, REVOKED_KEY)).ok_or(PublishedError::List)?,
             list: value(config_map, LIST_KEY).to_owned(),
         })
     }
 }
 
 /// Formats the keys of CAs for an annotation.
-pub(super) fn write_keys(keys: &BTreeSet<KeyId>) -> String {
+pub(crate) fn write_keys(keys: &BTreeSet<KeyId>) -> String {
     keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// Parses the text that [`write_keys`] has written. Returns `None` if a part is not a key.
-pub(super) fn read_keys(text: &str) -> Option<BTreeSet<KeyId>> {
+pub(crate) fn read_keys(text: &str) -> Option<BTreeSet<KeyId>> {
     text.split(',').map(KeyId::parse).collect()
 }
 
@@ -195,7 +182,9 @@ mod tests {
 
     #[test]
     fn published_revocations_round_trip_through_their_config_map() {
-        let written = PublishedRevocations::sign(Revocations::default(), 7, &authority(), at(0)).unwrap();
+        let (ca, revocations) = (authority(), Revocations::default());
+        let (list, signed_by) = (revocations.sign(&ca, 7, at(0)).unwrap(), ca.fields().key);
+        let written = PublishedRevocations { number: 7, signed_at: at(0), signed_by, revocations, list };
         assert_eq!(PublishedRevocations::read(&written.to_config_map("opamp-system")), Ok(written));
     }
 

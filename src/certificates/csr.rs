@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 
 use opamp::InstanceUid;
-use rcgen::{PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PKCS_RSA_SHA256, PublicKeyData as _};
+use rcgen::{PKCS_RSA_SHA256, PublicKeyData as _};
 use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject as _};
-use uuid::Uuid;
 use x509_parser::{
     certification_request::X509CertificationRequest,
     extensions::{GeneralName, ParsedExtension},
@@ -21,10 +20,9 @@ use x509_parser::{
 
 use super::{
     agent_name::AgentName,
-    ca::AuthorityError,
-    csr_policy::{CsrPolicyViolation, check_request},
-    key::KeyId,
-    profile::agent_profile,
+    ca::{AuthorityError, agent_profile},
+    csr_policy::{CsrPolicyViolation, check_request, uuid},
+    key::PublicKey,
 };
 
 /// Maximum size of a CSR in bytes. A CSR with an RSA key of 8,192 bits has about 3 kB.
@@ -34,7 +32,7 @@ const RSA_BITS: std::ops::RangeInclusive<usize> = 2_048..=8_192;
 /// The smallest public exponent that FIPS 186-5 §A.1.1 permits.
 const RSA_EXPONENT: u32 = 65_537;
 /// Maximum number of identifiers in a CSR.
-const MOST_IDENTIFIERS: usize = 16;
+const MAX_IDENTIFIERS: usize = 16;
 
 /// Why a CSR is refused (CSR-03, CSR-07, CSR-09). The texts are for the users who run the agent. No variant quotes the
 /// CSR.
@@ -68,38 +66,11 @@ pub enum CsrError {
     #[error("the certificate request contains the instance_uid of another agent")]
     AnotherAgent,
     /// The CSR contains too many identifiers.
-    #[error("the certificate request contains more than {MOST_IDENTIFIERS} identifiers")]
+    #[error("the certificate request contains more than {MAX_IDENTIFIERS} identifiers")]
     TooManyIdentifiers,
     /// The CSR requests more than the agent's own name, and the external issuer would copy that.
     #[error("the fleet's issuer copies names from the certificate request: {0}")]
     CsrPolicyViolation(#[from] CsrPolicyViolation),
-}
-
-/// A public key of a supported type and strength.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct PublicKey {
-    pub(super) key: rcgen::SubjectPublicKeyInfo,
-    id: KeyId,
-}
-
-impl PublicKey {
-    fn read(subject_public_key_info: &[u8]) -> Option<Self> {
-        let key = rcgen::SubjectPublicKeyInfo::from_der(subject_public_key_info).ok()?;
-        let supported = [&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ED25519, &PKCS_RSA_SHA256];
-        // rcgen encodes the key again for the certificate. The result must be the key in the CSR.
-        let is_same = key.subject_public_key_info() == subject_public_key_info;
-        (is_same && supported.contains(&key.algorithm()))
-            .then(|| Self { key, id: KeyId::from_spki(subject_public_key_info) })
-    }
-
-    pub(super) fn of(pair: &rcgen::KeyPair) -> Option<Self> {
-        Self::read(&pair.subject_public_key_info())
-    }
-
-    /// Returns the id of the key.
-    pub fn id(&self) -> KeyId {
-        self.id
-    }
 }
 
 /// A valid CSR of the agent that sent it. Contains the original text, of which the operator's CA uses only the key.
@@ -111,7 +82,7 @@ pub struct CertificateRequest {
 
 impl std::fmt::Debug for CertificateRequest {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_tuple("CertificateRequest").field(&self.key.id).finish()
+        formatter.debug_tuple("CertificateRequest").field(&self.key.id()).finish()
     }
 }
 
@@ -146,7 +117,7 @@ impl CertificateRequest {
     }
 
     /// Creates the CSR for a key that the operator generated, to send it to an external issuer.
-    pub(super) fn make(name: &AgentName, pair: &rcgen::KeyPair) -> Result<Self, AuthorityError> {
+    pub(crate) fn make(name: &AgentName, pair: &rcgen::KeyPair) -> Result<Self, AuthorityError> {
         let parameters = agent_profile(name)?;
         let pem = parameters.serialize_request(pair)?.pem()?;
         let key = PublicKey::of(pair).ok_or(AuthorityError::Signing)?;
@@ -236,11 +207,5 @@ fn identifiers(request: &X509CertificationRequest<'_>) -> Result<BTreeSet<Instan
             _ => None,
         }));
     }
-    if found.len() > MOST_IDENTIFIERS { Err(CsrError::TooManyIdentifiers) } else { Ok(found) }
-}
-
-/// Parses a UUID in its canonical form of 36 characters, in upper or lower case.
-pub(super) fn uuid(text: &str) -> Option<InstanceUid> {
-    let uuid = Uuid::try_parse(text).ok().filter(|_| text.len() == 36)?;
-    InstanceUid::from_wire(uuid.as_bytes())
+    if found.len() > MAX_IDENTIFIERS { Err(CsrError::TooManyIdentifiers) } else { Ok(found) }
 }

@@ -5,6 +5,8 @@
 //! certificate, and everything that trusts these issuers believes them. An agent that asks to be `system:masters` must
 //! not get this signed because the operator forwarded its CSR.
 
+use opamp::InstanceUid;
+use uuid::Uuid;
 use x509_parser::{
     asn1_rs::Header,
     certificate::X509Certificate,
@@ -16,7 +18,7 @@ use x509_parser::{
     x509::X509Name,
 };
 
-use super::{agent_name::AgentName, csr::uuid};
+use super::agent_name::AgentName;
 
 /// The only key usage that an agent can request.
 const DIGITAL_SIGNATURE: u16 = 1;
@@ -42,7 +44,7 @@ pub enum CsrPolicyViolation {
 }
 
 /// Checks a CSR before an external issuer signs it.
-pub(super) fn check_request(request: &X509CertificationRequest<'_>, own: &AgentName) -> Result<(), CsrPolicyViolation> {
+pub(crate) fn check_request(request: &X509CertificationRequest<'_>, own: &AgentName) -> Result<(), CsrPolicyViolation> {
     let information = &request.certification_request_info;
     check_subject(&information.subject, own)?;
     match information.attributes() {
@@ -68,7 +70,7 @@ fn check_requested(attribute: &X509CriAttribute<'_>, own: &AgentName) -> Result<
 }
 
 /// Checks a certificate that an external issuer has signed. Ignores extensions that describe the issuer.
-pub(super) fn check_certificate(certificate: &X509Certificate<'_>, own: &AgentName) -> Result<(), CsrPolicyViolation> {
+pub(crate) fn check_certificate(certificate: &X509Certificate<'_>, own: &AgentName) -> Result<(), CsrPolicyViolation> {
     check_subject(certificate.subject(), own)?;
     certificate.extensions().iter().try_for_each(|extension| check_extension(extension, own).unwrap_or(Ok(())))
 }
@@ -118,6 +120,12 @@ fn is_for_clients(usage: &ExtendedKeyUsage<'_>) -> bool {
         other: Vec::new(),
     };
     *usage == only_clients
+}
+
+/// Parses a UUID in its canonical form of 36 characters, in upper or lower case.
+pub(crate) fn uuid(text: &str) -> Option<InstanceUid> {
+    let uuid = Uuid::try_parse(text).ok().filter(|_| text.len() == 36)?;
+    InstanceUid::from_wire(uuid.as_bytes())
 }
 
 #[cfg(test)]

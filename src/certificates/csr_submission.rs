@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{
     Api, Client,
-    api::{Patch, PatchParams, PostParams},
+    api::{Patch, PatchParams},
 };
 
 use super::{
@@ -14,14 +14,12 @@ use super::{
     certificate_secret::{AgentCertificate, CertificateHolder, StoredError},
     csr::CertificateRequest,
     issuance_policy::Validity,
+    post_parameters,
     trust_store::{TrustSnapshot, TrustStore},
     unless_outdated,
     x509::saturating_add,
 };
-use crate::{
-    api::FIELD_MANAGER,
-    kubernetes::{ApiRequests, ObjectKey, RateLimits, RequestError},
-};
+use crate::kubernetes::{ApiRequests, ObjectKey, RateLimits, RequestError};
 
 /// How long a refused request is not submitted again, because an agent can repeat it as fast as it can send. The time
 /// doubles with each refusal, because each attempt creates another object for an external issuer.
@@ -147,8 +145,7 @@ impl CertificateRequestSubmitter {
                 let patch = Patch::Merge(known.renewal_patch(&holder.fleet));
                 self.requests.write(secrets.patch(&key.name, &PatchParams::default(), &patch)).await
             } else {
-                let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
-                self.requests.write(secrets.create(&parameters, &secret)).await
+                self.requests.write(secrets.create(&post_parameters(), &secret)).await
             };
             if let Some(written) = unless_outdated(written)? {
                 self.certificates.apply_response(written);
@@ -181,8 +178,8 @@ mod tests {
     use super::*;
     use crate::certificates::{
         ca::CertificateAuthority,
+        certificate_secret::Signer,
         config_maps::TrustedAuthorities,
-        issuance_snapshot::Issuer,
         tests::{
             at, authority,
             certificate_secret::{holder, patched, request},
@@ -194,7 +191,7 @@ mod tests {
         let bundle = vec![authority.certificate().clone()];
         let issuers = [authority.fields().key].into();
         let published = TrustedAuthorities { cluster: "c".into(), bundle, issuers };
-        TrustSnapshot::default().with_authorities(&published.to_config_map("opamp-system")).unwrap()
+        TrustSnapshot::default().with_config_map(&published.to_config_map("opamp-system")).unwrap()
     }
 
     #[test]
@@ -205,7 +202,7 @@ mod tests {
         let asked = holder(1).request_secret(&request);
         let lifetime = Validity::default().duration;
         let issued = own.issue_agent(&name(1), request.key(), lifetime, at(0)).unwrap();
-        let given = patched(&asked, &read(&asked).issue_patch(&issued, &Issuer::Internal));
+        let given = patched(&asked, &read(&asked).issue_patch(&issued, Signer::Operator));
         let refused = patched(&asked, &read(&asked).refusal_patch("no", at(0)));
         let refused_again = patched(
             &patched(&refused, &read(&refused).renewal_patch("edge")),

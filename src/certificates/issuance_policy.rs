@@ -11,6 +11,7 @@ use super::{
     certificate_secret::{HeldCertificate, IssuedCertificateBundle, Signer},
     x509::{saturating_add, saturating_duration, saturating_sub},
 };
+use crate::api::enrollment::CertificateSettings;
 
 /// How long the certificates of a fleet are valid, and how long before their expiry they are renewed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -21,9 +22,9 @@ pub struct Validity {
     pub renew_before: Duration,
 }
 
-impl Default for Validity {
-    fn default() -> Self {
-        Self { duration: Duration::from_secs(168 * 3_600), renew_before: Duration::from_secs(56 * 3_600) }
+impl From<&CertificateSettings> for Validity {
+    fn from(settings: &CertificateSettings) -> Self {
+        Self { duration: settings.duration(), renew_before: settings.renew_before() }
     }
 }
 
@@ -62,6 +63,12 @@ mod tests {
         serial::Serial,
         tests::{at, uid},
     };
+
+    impl Default for Validity {
+        fn default() -> Self {
+            Self::from(&CertificateSettings::default())
+        }
+    }
 
     fn renewal(agent: &InstanceUid, duration: i64, renew_before: u64) -> i64 {
         let validity = Validity {

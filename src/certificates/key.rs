@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use rcgen::{KeyPair, PublicKeyData as _};
+use rcgen::{
+    KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PKCS_RSA_SHA256, PublicKeyData as _,
+};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
@@ -42,9 +44,36 @@ impl fmt::Debug for KeyId {
 
 /// Parses hexadecimal digits. The caller must compare the result with the text, because this function also accepts
 /// other spellings.
-pub(super) fn parse_hex(text: &str) -> Option<Vec<u8>> {
+pub(crate) fn parse_hex(text: &str) -> Option<Vec<u8>> {
     let byte = |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
     text.as_bytes().chunks(2).map(byte).collect()
+}
+
+/// A public key of a supported type and strength.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct PublicKey {
+    pub(crate) key: rcgen::SubjectPublicKeyInfo,
+    id: KeyId,
+}
+
+impl PublicKey {
+    pub(super) fn read(subject_public_key_info: &[u8]) -> Option<Self> {
+        let key = rcgen::SubjectPublicKeyInfo::from_der(subject_public_key_info).ok()?;
+        let supported = [&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ED25519, &PKCS_RSA_SHA256];
+        // rcgen encodes the key again for the certificate. The result must be the key in the CSR.
+        let is_same = key.subject_public_key_info() == subject_public_key_info;
+        (is_same && supported.contains(&key.algorithm()))
+            .then(|| Self { key, id: KeyId::from_spki(subject_public_key_info) })
+    }
+
+    pub(crate) fn of(pair: &KeyPair) -> Option<Self> {
+        Self::read(&pair.subject_public_key_info())
+    }
+
+    /// Returns the id of the key.
+    pub fn id(&self) -> KeyId {
+        self.id
+    }
 }
 
 /// A private key in PEM. Its `Debug` output is redacted, and its memory is overwritten on drop.
@@ -57,8 +86,13 @@ impl PrivateKey {
         Self(Zeroizing::new(pem))
     }
 
+    /// Reads a value of a Secret. The text is validated when the key is used.
+    pub fn from_bytes(pem: &[u8]) -> Self {
+        Self::from_pem(String::from_utf8_lossy(pem).into_owned())
+    }
+
     /// Generates a key on the curve P-256, which every TLS library supports.
-    pub(super) fn generate() -> Result<(Self, KeyPair), rcgen::Error> {
+    pub(crate) fn generate() -> Result<(Self, KeyPair), rcgen::Error> {
         let pair = KeyPair::generate()?;
         Ok((Self::from_pem(pair.serialize_pem()), pair))
     }
@@ -68,7 +102,7 @@ impl PrivateKey {
         &self.0
     }
 
-    pub(super) fn key_pair(&self) -> Result<KeyPair, rcgen::Error> {
+    pub(crate) fn key_pair(&self) -> Result<KeyPair, rcgen::Error> {
         KeyPair::from_pem(&self.0)
     }
 

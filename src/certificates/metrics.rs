@@ -6,16 +6,18 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::issuance_snapshot::Issuer;
+use super::certificate_secret::Signer;
 
-/// Metrics of the certificate controller, which runs in the leader.
+/// Metrics of the certificate controllers, which run in the leader.
 #[derive(Clone, Debug, Default)]
 pub struct CertificateMetrics {
     issued: Family<IssuedLabels, Counter>,
-    pending: Gauge,
-    pub(super) ca_not_after: Gauge,
-    pub(super) server_not_after: Gauge,
-    revoked: Gauge,
+    /// The number of requests without an answer.
+    pub pending: Gauge,
+    /// When the CA expires.
+    pub ca_not_after: Gauge,
+    /// The number of entries in the revocation list.
+    pub revoked: Gauge,
 }
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
@@ -26,7 +28,7 @@ struct IssuedLabels {
 
 /// The result of an attempt to issue a certificate to an agent.
 #[derive(Clone, Copy, Debug, EncodeLabelValue, Eq, Hash, PartialEq)]
-pub(super) enum IssueOutcome {
+pub(crate) enum IssueOutcome {
     /// The certificate was written.
     Issued,
     /// The request was refused.
@@ -55,11 +57,6 @@ impl CertificateMetrics {
             metrics.ca_not_after.clone(),
         );
         registry.register(
-            "server_certificate_not_after_timestamp_seconds",
-            "Expiry time of the server certificate from the operator's CA in seconds since 1970; leader only",
-            metrics.server_not_after.clone(),
-        );
-        registry.register(
             "revoked_certificates",
             "Entries in the revocation list; leader only",
             metrics.revoked.clone(),
@@ -67,12 +64,7 @@ impl CertificateMetrics {
         metrics
     }
 
-    pub(super) fn record_issuance(&self, issuer: &Issuer, outcome: IssueOutcome) {
-        self.issued.get_or_create(&IssuedLabels { issuer: issuer.label(), outcome }).inc();
-    }
-
-    pub(super) fn set_counts(&self, pending: usize, revoked: usize) {
-        self.pending.set(i64::try_from(pending).unwrap_or(i64::MAX));
-        self.revoked.set(i64::try_from(revoked).unwrap_or(i64::MAX));
+    pub(crate) fn record_issuance(&self, signer: Signer, outcome: IssueOutcome) {
+        self.issued.get_or_create(&IssuedLabels { issuer: signer.label(), outcome }).inc();
     }
 }

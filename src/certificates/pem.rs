@@ -4,7 +4,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 
 /// Maximum number of certificates in a text. A chain or a CA bundle has a handful.
-pub(super) const MAX_CERTIFICATES: usize = 64;
+pub(crate) const MAX_CERTIFICATES: usize = 64;
 /// Maximum size of a text in bytes.
 const MAX_PEM_BYTES: usize = 256 << 10;
 

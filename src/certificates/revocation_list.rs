@@ -24,11 +24,6 @@ const VALIDITY: Duration = Duration::from_secs(7 * 86_400);
 /// Maximum number of entries. An entry takes about 134 bytes of a ConfigMap, which can contain 1 MiB.
 pub const MAX_REVOKED: usize = 7_500;
 
-/// Error returned when a list cannot be parsed.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("it is not a valid list of revoked certificates")]
-pub struct RevocationListError;
-
 /// Identifies the holder of a revoked certificate: the first 12 bytes of a digest of the fleet's namespace and the
 /// agent's `instance_uid`. This is long enough that an attacker cannot find another agent with the same id, and short
 /// because one object may contain thousands.
@@ -50,9 +45,13 @@ impl HolderId {
     }
 }
 
-/// When and for whom a certificate was revoked, and when the entry can be removed.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+/// An entry of the list.
+#[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Revocation {
+    /// The key of the CA that signed the certificate.
+    pub issuer: KeyId,
+    /// The serial number of the certificate.
+    pub serial: Serial,
     /// The holder of the certificate. The entry also revokes all certificates that the holder received earlier, because
     /// some may not have expired and are in no Secret any more.
     pub holder: HolderId,
@@ -65,7 +64,9 @@ pub struct Revocation {
 /// The revoked certificates, by the key of their issuer and their serial number.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Revocations {
-    entries: BTreeMap<KeyId, BTreeMap<Serial, Revocation>>,
+    entries: BTreeMap<(KeyId, Serial), Revocation>,
+    /// When the certificates of each holder were last revoked.
+    holders: HashMap<HolderId, Timestamp>,
 }
 
 /// A stored entry: serial number, expiry time, revocation time and holder. Times are in seconds since 1970. The format
@@ -76,96 +77,72 @@ struct StoredEntry(String, i64, i64, String);
 impl Revocations {
     /// Revokes a certificate. If it has an entry, the later times apply: the placeholder of a holder must also cover
     /// the certificates that the holder received since the last revocation.
-    pub fn revoke(&mut self, issuer: KeyId, serial: Serial, revocation: Revocation) {
-        let entry = self.entries.entry(issuer).or_default().entry(serial).or_insert(revocation);
-        (entry.at, entry.not_after) = (entry.at.max(revocation.at), entry.not_after.max(revocation.not_after));
+    pub fn revoke(&mut self, revocation: Revocation) {
+        let Revocation { issuer, holder, at, not_after, .. } = revocation;
+        let entry = self.entries.entry((issuer, revocation.serial.clone())).or_insert(revocation);
+        (entry.at, entry.not_after) = (entry.at.max(at), entry.not_after.max(not_after));
+        self.holders.entry(holder).and_modify(|last| *last = at.max(*last)).or_insert(at);
     }
 
     /// Returns whether a certificate is revoked.
     pub fn contains(&self, issuer: &KeyId, serial: &Serial) -> bool {
-        self.entries.get(issuer).is_some_and(|serials| serials.contains_key(serial))
+        self.entries.contains_key(&(*issuer, serial.clone()))
     }
 
-    /// Returns when the certificates of each holder were last revoked.
-    pub fn last_revocations(&self) -> HashMap<HolderId, Timestamp> {
-        let mut holders = HashMap::new();
-        for (_, _, revocation) in self.iter() {
-            let last = holders.entry(revocation.holder).or_insert(revocation.at);
-            *last = revocation.at.max(*last);
-        }
-        holders
+    /// Returns when the certificates of a holder were last revoked.
+    pub fn revoked_at(&self, holder: HolderId) -> Option<Timestamp> {
+        self.holders.get(&holder).copied()
     }
 
     /// Returns the number of revoked certificates.
     pub fn count(&self) -> usize {
-        self.entries.values().map(BTreeMap::len).sum()
+        self.entries.len()
     }
 
-    /// Returns whether the list is full. An entry stays until its certificate expires, because it may be the only
+    /// Returns how many entries can be added. An entry stays until its certificate expires, because it may be the only
     /// record of the revocation.
-    pub fn is_full(&self) -> bool {
-        self.count() >= MAX_REVOKED
+    pub fn free_entries(&self, now: Timestamp) -> usize {
+        MAX_REVOKED.saturating_sub(self.entries.values().filter(|entry| now < entry.not_after).count())
     }
 
     /// Removes the certificates that have expired.
     pub fn remove_expired(&mut self, now: Timestamp) {
-        self.entries.values_mut().for_each(|serials| serials.retain(|_, revocation| revocation.not_after > now));
-        self.entries.retain(|_, serials| !serials.is_empty());
-    }
-
-    fn iter(&self) -> impl Iterator<Item = (&KeyId, &Serial, &Revocation)> {
-        self.entries
-            .iter()
-            .flat_map(|(issuer, serials)| serials.iter().map(move |(serial, revocation)| (issuer, serial, revocation)))
+        std::mem::take(self).entries.into_values().filter(|it| now < it.not_after).for_each(|it| self.revoke(it));
     }
 
     /// Parses the text form.
-    pub fn parse(text: &str) -> Result<Self, RevocationListError> {
-        let stored: HashMap<String, Vec<StoredEntry>> = serde_json::from_str(text).map_err(|_| RevocationListError)?;
+    pub fn parse(text: &str) -> Option<Self> {
         let mut list = Self::default();
-        for (issuer, entries) in stored {
-            let issuer = KeyId::parse(&issuer).ok_or(RevocationListError)?;
+        for (issuer, entries) in serde_json::from_str::<HashMap<String, Vec<StoredEntry>>>(text).ok()? {
+            let issuer = KeyId::parse(&issuer)?;
             for StoredEntry(serial, not_after, at, holder) in entries {
-                let holder = STANDARD_NO_PAD.decode(holder).ok().and_then(|bytes| bytes.try_into().ok());
-                let holder = HolderId(holder.ok_or(RevocationListError)?);
-                let serial = STANDARD_NO_PAD.decode(serial).ok().and_then(|bytes| Serial::from_der(&bytes));
-                let moment = |seconds| Timestamp::from_second(seconds).map_err(|_| RevocationListError);
-                let revocation = Revocation { holder, at: moment(at)?, not_after: moment(not_after)? };
-                list.revoke(issuer, serial.ok_or(RevocationListError)?, revocation);
+                let holder = HolderId(STANDARD_NO_PAD.decode(holder).ok()?.try_into().ok()?);
+                let serial = Serial::from_der(&STANDARD_NO_PAD.decode(serial).ok()?)?;
+                let (at, not_after) = (Timestamp::from_second(at).ok()?, Timestamp::from_second(not_after).ok()?);
+                list.revoke(Revocation { issuer, serial, holder, at, not_after });
             }
         }
-        Ok(list)
+        Some(list)
     }
 
     /// Returns the text form: the entries by issuer, with serial number and holder in base64.
     pub fn to_text(&self) -> String {
-        let stored: BTreeMap<String, Vec<StoredEntry>> = self
-            .entries
-            .iter()
-            .map(|(issuer, serials)| {
-                let entry = |(serial, revocation): (&Serial, &Revocation)| {
-                    let serial = STANDARD_NO_PAD.encode(serial.as_bytes());
-                    let holder = STANDARD_NO_PAD.encode(revocation.holder.0);
-                    StoredEntry(serial, revocation.not_after.as_second(), revocation.at.as_second(), holder)
-                };
-                (issuer.to_string(), serials.iter().map(entry).collect())
-            })
-            .collect();
+        let mut stored: BTreeMap<String, Vec<StoredEntry>> = BTreeMap::new();
+        for Revocation { issuer, serial, holder, at, not_after } in self.entries.values() {
+            let (serial, holder) = (STANDARD_NO_PAD.encode(serial.as_bytes()), STANDARD_NO_PAD.encode(holder.0));
+            let entry = StoredEntry(serial, not_after.as_second(), at.as_second(), holder);
+            stored.entry(issuer.to_string()).or_default().push(entry);
+        }
         serde_json::json!(stored).to_string()
     }
 
     /// Signs the list as a CRL in PEM, which every TLS library can read (RFC 5280 §5). The CRL also contains
     /// certificates of previous CAs. This is safe, because serial numbers have 126 random bits and do not repeat.
-    pub fn sign(
-        &self,
-        authority: &CertificateAuthority,
-        number: u64,
-        now: Timestamp,
-    ) -> Result<String, AuthorityError> {
-        authority.check_dates(now)?;
-        let revoked = |(_, serial, revocation): (&KeyId, &Serial, &Revocation)| {
+    pub fn sign(&self, ca: &CertificateAuthority, number: u64, now: Timestamp) -> Result<String, AuthorityError> {
+        ca.check_dates(now)?;
+        let revoked = |revocation: &Revocation| {
             Ok(RevokedCertParams {
-                serial_number: SerialNumber::from_slice(serial.as_bytes()),
+                serial_number: SerialNumber::from_slice(revocation.serial.as_bytes()),
                 revocation_time: to_offset_date_time(revocation.at)?,
                 reason_code: Some(RevocationReason::PrivilegeWithdrawn),
                 invalidity_date: None,
@@ -176,10 +153,10 @@ impl Revocations {
             next_update: to_offset_date_time(saturating_add(now, VALIDITY))?,
             crl_number: SerialNumber::from(number),
             issuing_distribution_point: None,
-            revoked_certs: self.iter().map(revoked).collect::<Result<_, rcgen::Error>>()?,
+            revoked_certs: self.entries.values().map(revoked).collect::<Result<_, rcgen::Error>>()?,
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        Ok(list.signed_by(authority.issuer())?.pem()?)
+        Ok(list.signed_by(ca.issuer())?.pem()?)
     }
 }
 
@@ -190,14 +167,20 @@ mod tests {
     use super::*;
     use crate::certificates::tests::{at, authority, intermediate, uid};
 
-    fn revocation(seconds: i64, not_after: i64) -> Revocation {
-        Revocation { holder: HolderId::of("telemetry", &uid(1)), at: at(seconds), not_after: at(not_after) }
+    fn revocation(issuer: u8, seconds: i64, not_after: i64) -> Revocation {
+        Revocation {
+            issuer: KeyId([issuer; 32]),
+            serial: Serial::random(),
+            holder: HolderId::of("telemetry", &uid(1)),
+            at: at(seconds),
+            not_after: at(not_after),
+        }
     }
 
     fn list(lifetimes: &[i64]) -> Revocations {
         let mut list = Revocations::default();
         for lifetime in lifetimes {
-            list.revoke(KeyId([7; 32]), Serial::random(), revocation(0, *lifetime));
+            list.revoke(revocation(7, 0, *lifetime));
         }
         list
     }
@@ -205,9 +188,9 @@ mod tests {
     #[test]
     fn revocation_list_round_trips_through_text() {
         let mut list = list(&[10, 20, 30]);
-        list.revoke(KeyId([8; 32]), Serial::random(), revocation(5, 60));
-        assert_eq!(Revocations::parse(&list.to_text()), Ok(list));
-        assert_eq!(Revocations::parse("{}"), Ok(Revocations::default()));
+        list.revoke(revocation(8, 5, 60));
+        assert_eq!(Revocations::parse(&list.to_text()), Some(list));
+        assert_eq!(Revocations::parse("{}"), Some(Revocations::default()));
         let digits = "5e".repeat(32);
         for text in [
             String::new(),
@@ -219,16 +202,16 @@ mod tests {
             format!(r#"{{"{digits}":[["abcd",1,1,"AAAA"]]}}"#),
             format!(r#"{{"{digits}":[["abcd",9223372036854775807,1,"AAAAAAAAAAAAAAAA"]]}}"#),
         ] {
-            assert_eq!(Revocations::parse(&text), Err(RevocationListError), "{text}");
+            assert_eq!(Revocations::parse(&text), None, "{text}");
         }
     }
 
     #[test]
     fn latest_revocation_of_each_agent_is_returned() {
         let mut list = list(&[60]);
-        list.revoke(KeyId([7; 32]), Serial::random(), revocation(5, 60));
-        list.revoke(KeyId([8; 32]), Serial::random(), revocation(3, 60));
-        assert_eq!(list.last_revocations(), HashMap::from([(HolderId::of("telemetry", &uid(1)), at(5))]));
+        list.revoke(revocation(7, 5, 60));
+        list.revoke(revocation(8, 3, 60));
+        assert_eq!([1, 2].map(|number| list.revoked_at(HolderId::of("telemetry", &uid(number)))), [Some(at(5)), None]);
         let [one, two] = [("a", 1), ("b", 1)].map(|(namespace, number)| HolderId::of(namespace, &uid(number)));
         assert!(one != two && one != HolderId::of("a", &uid(2)));
     }
@@ -245,9 +228,9 @@ mod tests {
     #[test]
     fn full_revocation_list_fits_into_one_config_map() {
         let mut list = list(&vec![604_800; MAX_REVOKED - 1]);
-        assert!(!list.is_full());
-        list.revoke(KeyId([7; 32]), Serial::random(), revocation(0, 604_800));
-        assert!(list.is_full());
+        assert_eq!(list.free_entries(at(0)), 1);
+        list.revoke(revocation(7, 0, 604_800));
+        assert_eq!(list.free_entries(at(0)), 0);
         let size = list.to_text().len() + list.sign(&authority(), 1, at(0)).unwrap().len();
         assert!(size < 1_040_000, "{size} bytes");
     }
@@ -267,7 +250,7 @@ mod tests {
             assert_eq!(read.crl_number().unwrap().to_string(), "1764500000", "{case}");
             let listed: Vec<_> =
                 read.iter_revoked_certificates().map(|one| Serial::from_der(one.raw_serial())).collect();
-            let expected: Vec<_> = list.iter().map(|(_, serial, _)| Some(serial.clone())).collect();
+            let expected: Vec<_> = list.entries.keys().map(|(_, serial)| Some(serial.clone())).collect();
             assert_eq!(listed, expected, "{case}");
         }
     }

@@ -1,16 +1,12 @@
 //! The CAs that this replica trusts and the certificates that are revoked, as stored in the API server. Contains no
 //! secrets.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
-use arc_swap::ArcSwap;
 use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::{Api, ResourceExt as _, runtime::watcher::Event};
+use kube::ResourceExt as _;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
@@ -26,46 +22,35 @@ use super::{
 };
 use crate::{
     api::identity::Identity,
-    kubernetes::{WatchClient, watch_config},
+    kubernetes::{ObjectKey, WatchClient},
 };
 
-/// The names of the two watched ConfigMaps.
+/// The names of the watched ConfigMaps.
 const OBJECTS: [&str; 2] = [CA_NAME, REVOCATIONS_NAME];
 
 /// The trusted CAs and the revocations at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct TrustSnapshot {
-    authorities: Option<Arc<KnownAuthorities>>,
-    revocations: Option<Arc<KnownRevocations>>,
-}
-
-#[derive(Debug)]
-struct KnownRevocations {
-    published: PublishedRevocations,
-    holders: HashMap<HolderId, Timestamp>,
-}
-
-#[derive(Debug)]
-struct KnownAuthorities {
-    published: TrustedAuthorities,
-    anchors: ClientVerifier,
-    bundle: Arc<str>,
+    authorities: Option<TrustedAuthorities>,
+    verifier: ClientVerifier,
+    /// The CAs in PEM. The offers of all agents share the text.
+    bundle: Option<Arc<str>>,
+    revocations: Option<Arc<PublishedRevocations>>,
 }
 
 impl TrustSnapshot {
-    /// Returns a copy with the CAs from this ConfigMap.
-    pub fn with_authorities(&self, config_map: &ConfigMap) -> Result<Self, PublishedError> {
-        let published = TrustedAuthorities::read(config_map)?;
-        let anchors = ClientVerifier::new(&published.bundle, &published.issuers);
-        let bundle = write_certificates(&published.bundle).into();
-        Ok(Self { authorities: Some(Arc::new(KnownAuthorities { published, anchors, bundle })), ..self.clone() })
-    }
-
-    /// Returns a copy with the revocations from this ConfigMap.
-    pub fn with_revocations(&self, config_map: &ConfigMap) -> Result<Self, PublishedError> {
-        let published = PublishedRevocations::read(config_map)?;
-        let holders = published.revocations.last_revocations();
-        Ok(Self { revocations: Some(Arc::new(KnownRevocations { published, holders })), ..self.clone() })
+    /// Adds the content of one of the watched ConfigMaps.
+    pub(crate) fn with_config_map(mut self, config_map: &ConfigMap) -> Result<Self, PublishedError> {
+        match config_map.name_any().as_str() {
+            CA_NAME => {
+                let authorities = self.authorities.insert(TrustedAuthorities::read(config_map)?);
+                self.verifier = ClientVerifier::new(&authorities.bundle, &authorities.issuers);
+                self.bundle = Some(write_certificates(&authorities.bundle).into());
+            }
+            REVOCATIONS_NAME => self.revocations = Some(Arc::new(PublishedRevocations::read(config_map)?)),
+            _ => {}
+        }
+        Ok(self)
     }
 
     /// Identifies the holder of a certificate. The client has proved in the TLS handshake that it owns the key.
@@ -74,8 +59,8 @@ impl TrustSnapshot {
         certificate: &CertificateDer<'_>,
         now: Timestamp,
     ) -> Result<VerifiedClientCertificate, ClientCertificateError> {
-        let known = self.authorities.as_ref().ok_or(ClientCertificateError::Untrusted)?;
-        let found = known.anchors.identify(certificate, &known.published.cluster, now)?;
+        let found =
+            self.verifier.identify(certificate, self.cluster().ok_or(ClientCertificateError::Untrusted)?, now)?;
         let is_revoked = self.is_revoked(&found.issuer, &found.serial) || self.was_holder_revoked(&found);
         if is_revoked { Err(ClientCertificateError::Revoked) } else { Ok(found) }
     }
@@ -84,45 +69,44 @@ impl TrustSnapshot {
     /// before the revocation. If so, neither a Secret nor the list contains it.
     fn was_holder_revoked(&self, found: &VerifiedClientCertificate) -> bool {
         let Identity::Certificate { namespace, uid, .. } = &found.identity else { return false };
-        let known = self.revocations.as_ref();
-        let at = known.and_then(|known| known.holders.get(&HolderId::of(namespace, uid)));
-        at.is_some_and(|at| saturating_add(found.not_before, BACKDATED) <= *at)
+        let at = self.revocations().and_then(|list| list.revocations.revoked_at(HolderId::of(namespace, uid)));
+        at.is_some_and(|at| saturating_add(found.not_before, BACKDATED) <= at)
     }
 
     /// Returns whether a certificate is revoked.
     #[must_use]
     pub fn is_revoked(&self, issuer: &KeyId, serial: &Serial) -> bool {
-        self.revocations.as_ref().is_some_and(|known| known.published.revocations.contains(issuer, serial))
+        self.revocations.as_ref().is_some_and(|known| known.revocations.contains(issuer, serial))
     }
 
     /// Returns whether the CA with this key is currently trusted to issue agent certificates.
     #[must_use]
     pub fn trusts(&self, issuer: &KeyId) -> bool {
-        self.authorities.as_ref().is_some_and(|known| known.anchors.keys().any(|key| key == *issuer))
+        self.verifier.keys().any(|key| key == *issuer)
     }
 
     /// Returns the `<cluster>` part of agent names in certificates, or `None` until there is a CA.
     #[must_use]
     pub fn cluster(&self) -> Option<&str> {
-        self.authorities.as_ref().map(|known| known.published.cluster.as_str())
+        self.authorities.as_ref().map(|known| known.cluster.as_str())
     }
 
     /// Returns all CAs by which agents verify the server, in PEM, or `None` until there is one.
     #[must_use]
     pub fn bundle(&self) -> Option<Arc<str>> {
-        self.authorities.as_ref().map(|known| Arc::clone(&known.bundle))
+        self.bundle.clone()
     }
 
     /// Returns the CAs that the leader has published last.
     #[must_use]
     pub fn authorities(&self) -> Option<&TrustedAuthorities> {
-        self.authorities.as_ref().map(|known| &known.published)
+        self.authorities.as_ref()
     }
 
     /// Returns the revocations that the leader has published last.
     #[must_use]
     pub fn revocations(&self) -> Option<&PublishedRevocations> {
-        self.revocations.as_ref().map(|known| &known.published)
+        self.revocations.as_deref()
     }
 
     /// Returns the signed revocation list in PEM, or `None` until the leader has published one.
@@ -135,14 +119,9 @@ impl TrustSnapshot {
 /// The CAs and revocations that this replica knows. Clones share them.
 #[derive(Clone, Default)]
 pub struct TrustStore {
-    shared: Arc<TrustStoreInner>,
-}
-
-#[derive(Default)]
-struct TrustStoreInner {
-    snapshot: ArcSwap<TrustSnapshot>,
-    generation: watch::Sender<u64>,
-    synced: watch::Sender<bool>,
+    snapshot: watch::Sender<Arc<TrustSnapshot>>,
+    /// The ConfigMaps that were read or are known to be missing.
+    known: watch::Sender<BTreeSet<&'static str>>,
 }
 
 impl TrustStore {
@@ -155,101 +134,46 @@ impl TrustStore {
     /// Returns the current state.
     #[must_use]
     pub fn snapshot(&self) -> Arc<TrustSnapshot> {
-        self.shared.snapshot.load_full()
+        Arc::clone(&self.snapshot.borrow())
     }
 
-    /// Returns a channel that reports each change. After a change, the owner of a session must check whether its
-    /// certificate is still valid.
+    /// Returns a channel that reports each change of a ConfigMap, also if it was deleted or is invalid. After a
+    /// change, the owner of a session must check whether its certificate is still valid.
     #[must_use]
-    pub fn subscribe_to_changes(&self) -> watch::Receiver<u64> {
-        self.shared.generation.subscribe()
+    pub fn subscribe_to_changes(&self) -> watch::Receiver<Arc<TrustSnapshot>> {
+        self.snapshot.subscribe()
     }
 
-    /// Waits until both ConfigMaps were read or are known to be missing. Before that, the revocations are unknown.
+    /// Waits until all ConfigMaps were read or are known to be missing. Before that, the revocations are unknown.
     pub async fn wait_until_synced(&self) {
         // Waiting cannot fail, because `self` holds the sender.
-        let _ = self.shared.synced.subscribe().wait_for(|synced| *synced).await;
+        let _ = self.known.subscribe().wait_for(|known| known.len() == OBJECTS.len()).await;
     }
 
-    /// Watches the two ConfigMaps in the operator's namespace until the future is dropped.
+    /// Watches the ConfigMaps in the operator's namespace until the future is dropped.
     pub async fn run(self, watches: WatchClient, namespace: String) {
-        let api: Api<ConfigMap> = Api::namespaced(watches.client().clone(), &namespace);
-        let events = OBJECTS.map(|name| {
-            let one = watch_config().fields(&format!("metadata.name={name}"));
-            watches.watch(api.clone(), one).map(move |event| (name, event))
+        let watch = |name| watches.watch_object(&ObjectKey::new(&namespace, name)).map(move |found| (name, found));
+        let mut events = stream::select_all(OBJECTS.map(watch));
+        while let Some((name, found)) = events.next().await {
+            self.update(name, found.as_ref());
+        }
+    }
+
+    /// Processes the new state of a ConfigMap. If it was deleted or is invalid, its last content stays in use, and the
+    /// leader writes it again. A mistake must not change which certificates are trusted.
+    fn update(&self, name: &'static str, found: Option<&ConfigMap>) {
+        let previous = TrustSnapshot::clone(&self.snapshot());
+        let next = found.into_iter().try_fold(previous, TrustSnapshot::with_config_map).inspect_err(|error| {
+            tracing::error!(config_map = name, %error, "cannot parse a ConfigMap; its last valid content stays in use");
         });
-        let mut events = stream::select_all(events);
-        let mut states = BTreeMap::from(OBJECTS.map(|name| (name, TrustObjectState::Unknown)));
-        while let Some((name, event)) = events.next().await {
-            let (Some(event), Some(state)) = (event, states.get_mut(name)) else { continue };
-            *state = self.apply_event(*state, event);
-            if states.values().all(|state| *state == TrustObjectState::Known) {
-                self.shared.synced.send_replace(true);
-            }
-        }
+        let known = next.is_ok().then_some(name);
+        self.snapshot.send_replace(next.map_or_else(|_| self.snapshot(), Arc::new));
+        self.known.send_modify(|all| all.extend(known));
     }
-
-    /// Processes an event of the watch on one of the two ConfigMaps. Returns the new state of this ConfigMap.
-    fn apply_event(&self, before: TrustObjectState, event: Event<ConfigMap>) -> TrustObjectState {
-        match (event, before) {
-            (Event::InitApply(config_map) | Event::Apply(config_map), _) if self.read(&config_map).is_ok() => {
-                TrustObjectState::Known
-            }
-            (Event::InitApply(_) | Event::Apply(_), TrustObjectState::Unknown) => TrustObjectState::Invalid,
-            (Event::Init, TrustObjectState::Invalid) => TrustObjectState::Unknown,
-            // The ConfigMap does not exist.
-            (Event::InitDone, TrustObjectState::Unknown) => TrustObjectState::Known,
-            (Event::InitApply(_) | Event::Apply(_) | Event::Init | Event::InitDone, before) => before,
-            // A deletion by mistake must not change which CAs are trusted. The leader writes the ConfigMap again, and
-            // the last content stays in use until then.
-            (Event::Delete(config_map), before) => {
-                tracing::warn!(
-                    config_map = config_map.name_any(),
-                    "a ConfigMap was deleted; its last content stays in use"
-                );
-                before
-            }
-        }
-    }
-
-    /// Processes one of the two ConfigMaps. Ignores all others.
-    pub fn apply(&self, config_map: &ConfigMap) {
-        // `read` has logged the error, and the last valid content stays in use.
-        let _ = self.read(config_map);
-    }
-
-    fn read(&self, config_map: &ConfigMap) -> Result<(), PublishedError> {
-        let before = self.snapshot();
-        let after = match config_map.metadata.name.as_deref() {
-            Some(CA_NAME) => before.with_authorities(config_map),
-            Some(REVOCATIONS_NAME) => before.with_revocations(config_map),
-            Some(_) | None => return Ok(()),
-        };
-        let after = after.inspect_err(|error| {
-            let config_map = config_map.name_any();
-            tracing::error!(config_map, %error, "cannot parse a ConfigMap; its last valid content stays in use");
-        })?;
-        self.shared.snapshot.store(Arc::new(after));
-        self.shared.generation.send_modify(|generation| *generation += 1);
-        Ok(())
-    }
-}
-
-/// What is known about one of the two ConfigMaps.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum TrustObjectState {
-    /// The ConfigMap was not read yet.
-    Unknown,
-    /// The ConfigMap exists but is invalid. The leader will write it again.
-    Invalid,
-    /// The ConfigMap was read, or does not exist.
-    Known,
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
     use crate::certificates::{
         ca::CertificateAuthority,
@@ -258,6 +182,15 @@ mod tests {
         tests::{at, authority, intermediate, issue, name, uid},
         x509::CertificateFields,
     };
+
+    impl TrustStore {
+        /// Processes a ConfigMap as if a watch had delivered it.
+        pub(crate) fn apply(&self, config_map: &ConfigMap) {
+            for name in OBJECTS.into_iter().filter(|name| *name == config_map.name_any()) {
+                self.update(name, Some(config_map));
+            }
+        }
+    }
 
     fn trusting(bundle: &[CertificateDer<'static>], issuers: &[&CertificateAuthority]) -> ConfigMap {
         let issuers: BTreeSet<_> = issuers.iter().map(|authority| authority.fields().key).collect();
@@ -268,8 +201,8 @@ mod tests {
     fn revoking(authority: &CertificateAuthority, serial: &Serial, number: u8) -> ConfigMap {
         let mut revocations = Revocations::default();
         let holder = HolderId::of("telemetry", &uid(number));
-        let revocation = Revocation { holder, at: at(100), not_after: at(604_800) };
-        revocations.revoke(authority.fields().key, serial.clone(), revocation);
+        let (issuer, serial) = (authority.fields().key, serial.clone());
+        revocations.revoke(Revocation { issuer, serial, holder, at: at(100), not_after: at(604_800) });
         let list = revocations.sign(authority, 1, at(0)).unwrap();
         let signed_by = authority.fields().key;
         PublishedRevocations { number: 1, signed_at: at(0), signed_by, revocations, list }.to_config_map("opamp-system")
@@ -351,34 +284,22 @@ mod tests {
 
     #[test]
     fn trust_object_is_known_once_it_is_read_or_confirmed_missing() {
-        let (trust, authority) = (TrustStore::new(), authority());
+        let authority = authority();
         let revoking = || revoking(&authority, &issue(&authority, 0).unwrap().serial, 1);
         let mut broken = ConfigMap::default();
         broken.metadata.name = Some(REVOCATIONS_NAME.into());
-        for (case, events, expected) in [
-            ("the list begins", vec![Event::Init], TrustObjectState::Unknown),
-            ("it is there", vec![Event::Init, Event::InitApply(revoking())], TrustObjectState::Known),
-            ("it is not there", vec![Event::Init, Event::InitDone], TrustObjectState::Known),
-            (
-                "cannot parse the certificate",
-                vec![Event::Init, Event::InitApply(broken.clone()), Event::InitDone],
-                TrustObjectState::Invalid,
-            ),
-            (
-                "it is written anew",
-                vec![Event::Init, Event::InitApply(broken.clone()), Event::InitDone, Event::Apply(revoking())],
-                TrustObjectState::Known,
-            ),
-            (
-                "it was deleted by somebody to be made anew",
-                vec![Event::InitApply(broken.clone()), Event::Init, Event::InitDone],
-                TrustObjectState::Known,
-            ),
-            ("it is broken later", vec![Event::InitApply(revoking()), Event::Apply(broken)], TrustObjectState::Known),
+        for (case, states, expected) in [
+            ("not listed yet", vec![], false),
+            ("valid", vec![Some(revoking())], true),
+            ("missing", vec![None], true),
+            ("invalid", vec![Some(broken.clone())], false),
+            ("invalid, then repaired", vec![Some(broken.clone()), Some(revoking())], true),
+            ("invalid, then deleted", vec![Some(broken.clone()), None], true),
+            ("valid, then invalid", vec![Some(revoking()), Some(broken)], true),
         ] {
-            let state =
-                events.into_iter().fold(TrustObjectState::Unknown, |state, event| trust.apply_event(state, event));
-            assert_eq!(state, expected, "{case}");
+            let trust = TrustStore::new();
+            states.iter().for_each(|found| trust.update(REVOCATIONS_NAME, found.as_ref()));
+            assert_eq!(trust.known.borrow().contains(REVOCATIONS_NAME), expected, "{case}");
         }
     }
 }

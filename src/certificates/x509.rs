@@ -89,22 +89,22 @@ pub fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
 }
 
 /// Converts a timestamp for rcgen, in whole seconds.
-pub(super) fn to_offset_date_time(moment: Timestamp) -> Result<OffsetDateTime, rcgen::Error> {
+pub(crate) fn to_offset_date_time(moment: Timestamp) -> Result<OffsetDateTime, rcgen::Error> {
     OffsetDateTime::from_unix_timestamp(moment.as_second()).map_err(|_| rcgen::Error::Time)
 }
 
 /// Adds a duration, up to the greatest timestamp.
-pub(super) fn saturating_add(moment: Timestamp, by: Duration) -> Timestamp {
+pub(crate) fn saturating_add(moment: Timestamp, by: Duration) -> Timestamp {
     moment.checked_add(by).unwrap_or(Timestamp::MAX)
 }
 
 /// Subtracts a duration, down to the smallest timestamp.
-pub(super) fn saturating_sub(moment: Timestamp, by: Duration) -> Timestamp {
+pub(crate) fn saturating_sub(moment: Timestamp, by: Duration) -> Timestamp {
     moment.checked_sub(by).unwrap_or(Timestamp::MIN)
 }
 
 /// Returns the time from one timestamp to another, or zero if `to` is earlier.
-pub(super) fn saturating_duration(from: Timestamp, to: Timestamp) -> Duration {
+pub(crate) fn saturating_duration(from: Timestamp, to: Timestamp) -> Duration {
     Duration::try_from(to.duration_since(from)).unwrap_or_default()
 }
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use super::leader::Leader;
 use crate::{
     api::{agent_fleet::AgentFleet, enrollment::EnrollmentMethod, reasons::FleetReason},
-    certificates::controller::Findings,
     controllers::agent_fleet::{offered_settings::offered_settings, plan::CompilationResult},
+    controllers::certificate_context::Findings,
     kubernetes::ObjectKey,
     revisions::connection_settings::FrozenCertificate,
 };

@@ -37,7 +37,7 @@ use super::{
 };
 use crate::{
     api::{agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig},
-    certificates::controller::Findings,
+    controllers::certificate_context::Findings,
     effective_configs::unused::UnusedEffectiveConfigs,
     fleets::FleetEntry,
     kubernetes::{ObjectCache, ObjectChange, ObjectKey, RequestError, events::Publisher, leases::ReplicaLiveness},

@@ -6,14 +6,16 @@
 //! functions in `plan` decide what to write. [`apply`] and [`agent_cleanup`] write. The next leader lists and plans
 //! everything again.
 
+mod agent_certificate;
 mod agent_cleanup;
 pub mod agent_fleet;
 mod apply;
-mod certificate_controller;
+mod certificate_authority;
+pub mod certificate_context;
 pub mod connection_settings;
-pub mod create_snapshot;
 mod enrollment_faults;
 pub mod inputs;
+mod keyed_controller;
 mod leader;
 mod metrics;
 mod reconcile;
@@ -31,13 +33,10 @@ use kube::Client;
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 
-use self::leader::Leader;
 pub use self::metrics::ControllerMetrics;
+use self::{certificate_context::CertificateContext, leader::Leader};
 use crate::{
     agent_status::agent_cache::AgentCache,
-    certificates::{
-        self, certificate_cache::CertificateCache, controller::CertificateControllerSettings, trust_store::TrustStore,
-    },
     effective_configs,
     fleets::{CatalogHandle, Policy},
     kubernetes::{ApiRequests, ObjectKey, Scope, WatchClient, events::Publisher, leases::Leadership},
@@ -67,16 +66,10 @@ pub struct Context {
     pub effective_configs: effective_configs::Store,
     /// Sends requests. The controllers and the bridge of this replica share the write budget.
     pub requests: ApiRequests,
-    /// The cache of agent certificates.
-    pub certificates: CertificateCache,
-    /// The CAs and revocations that this replica knows.
-    pub trust_store: TrustStore,
+    /// The context of the certificate controllers.
+    pub certificates: CertificateContext,
     /// The Secrets in `enrollment.clientCAs` that are unusable, each with the reason.
     pub unusable_cas: watch::Receiver<BTreeMap<ObjectKey, String>>,
-    /// The settings of the certificate controller.
-    pub certificate_settings: CertificateControllerSettings,
-    /// The metrics of the certificate controller.
-    pub certificate_metrics: certificates::metrics::CertificateMetrics,
     /// The metrics of the other controllers.
     pub metrics: ControllerMetrics,
 }
@@ -91,13 +84,15 @@ pub async fn run(context: Arc<Context>, mut leading: watch::Receiver<Leadership>
             is_leader = wait_for_leadership(&mut leading, Leadership::Yes) => if !is_leader { return },
         }
         let stop = shutdown.child_token();
-        let controller = certificate_controller::create(&context);
-        let leader = Leader::new(Arc::clone(&context), publisher.clone(), controller.findings());
+        let leader = Leader::new(Arc::clone(&context), publisher.clone(), context.certificates.findings.subscribe());
         let mut leader = std::pin::pin!(leader.run(stop.clone()));
-        let certificates = certificate_controller::run(&context, controller);
+        let certificates = futures::future::join(
+            certificate_authority::run(&context.certificates),
+            agent_certificate::run(&context.certificates),
+        );
         let exit = tokio::select! {
             exit = &mut leader => exit,
-            () = certificates => Ok(()),
+            _ = certificates => Ok(()),
             _ = wait_for_leadership(&mut leading, Leadership::No) => {
                 stop.cancel();
                 leader.await

@@ -20,8 +20,8 @@ use serde::de::DeserializeOwned;
 use tower::{Service, layer::layer_fn};
 
 use super::{
-    Scope, WatchAges, WatchBackoff, WatchNamespace, client::configure_for_watches, error::describe_watch,
-    watch_ages::WatchTarget,
+    ObjectKey, Scope, WatchAges, WatchBackoff, WatchNamespace, client::configure_for_watches, error::describe_watch,
+    watch_ages::WatchTarget, watch_config,
 };
 
 /// A client for watches, which notices if the server stops responding. Clones share their connections and ages.
@@ -86,6 +86,29 @@ impl WatchClient {
                 event.ok()
             })
             .boxed()
+    }
+
+    /// Watches one object by name, so that no other object is read. Yields the object after each list and each change,
+    /// or `None` if it does not exist.
+    #[must_use]
+    pub fn watch_object<K>(&self, key: &ObjectKey) -> BoxStream<'static, Option<K>>
+    where
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+        K: Clone + Debug + DeserializeOwned + Send + 'static,
+    {
+        let config = watch_config().fields(&format!("metadata.name={}", key.name));
+        let mut listed = None;
+        let state = move |event: Option<_>| {
+            match event? {
+                Event::Init => listed = None,
+                Event::InitApply(object) => listed = Some(object),
+                Event::InitDone => return Some(listed.take()),
+                Event::Apply(object) => return Some(Some(object)),
+                Event::Delete(_) => return Some(None),
+            }
+            None
+        };
+        self.watch(Api::namespaced(self.client.clone(), &key.namespace), config).map(state).filter_map(ready).boxed()
     }
 
     /// Watches all objects of a kind in scope, like [`Self::watch`]. Each event comes with its part of the scope, for

@@ -17,7 +17,10 @@ use opamp_server::{
     admin::{Admin, AdminPages, Readiness},
 };
 use prometheus_client::registry::Registry;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::watch,
+};
 use tokio_util::sync::CancellationToken;
 
 use self::{listener_certificate::ListenerCertificate, settings::OperatorSettings, task::OperatorTask};
@@ -298,11 +301,22 @@ impl ServingParts {
             catalog: Arc::clone(&self.catalog),
             effective_configs: self.effective_configs.clone(),
             requests: self.writer.requests(),
-            certificates: self.certificates.clone(),
-            trust_store: self.trust.clone(),
             unusable_cas: self.authenticator.unusable_cas(),
-            certificate_settings: settings.certificate_controller(),
-            certificate_metrics: certificates::metrics::CertificateMetrics::register(metrics),
+            certificates: controllers::certificate_context::CertificateContext {
+                client: settings.client.clone(),
+                watches: settings.watches.clone(),
+                namespace: settings.namespace.clone(),
+                cluster: settings.arguments.cluster_name.clone(),
+                server_names: settings.server_names(),
+                agents: self.agents.clone(),
+                catalog: Arc::clone(&self.catalog),
+                certificates: self.certificates.clone(),
+                trust: self.trust.clone(),
+                metrics: certificates::metrics::CertificateMetrics::register(metrics),
+                ca: watch::Sender::default(),
+                list_outdated: watch::Sender::default(),
+                findings: watch::Sender::default(),
+            },
             metrics: controllers::ControllerMetrics::register(metrics),
         }
     }

@@ -9,7 +9,7 @@ use opamp_server::{CertificateHeader, Endpoint, ListenerTls, Proxies, ProxyProto
 use crate::{
     agent_status::{object_limit::ObjectLimits, render::Owner, writer::WriterLimits},
     bridge,
-    certificates::{controller::CertificateControllerSettings, profile::server_names},
+    certificates::server_names::server_names,
     command_line::{RunArguments, anonymous_namespaces, replica_name},
     fleets::Policy,
     kubernetes::{
@@ -91,16 +91,11 @@ impl OperatorSettings {
         Some(given.unwrap_or_else(|| ObjectKey::new(&*self.namespace, ISSUED_TLS_SECRET)))
     }
 
-    /// Returns the settings of the certificate controller.
-    pub fn certificate_controller(&self) -> CertificateControllerSettings {
-        let arguments = &self.arguments;
-        // The operator issues no server certificate if a user provides one or if the listener serves plain text.
-        let issues_certificate = !arguments.plaintext && arguments.tls_secret.is_none();
-        CertificateControllerSettings {
-            namespace: self.namespace.clone(),
-            cluster: arguments.cluster_name.clone(),
-            server_names: issues_certificate.then(|| server_names(&arguments.server_names, &self.namespace)),
-        }
+    /// Returns the names for the server's certificate. Returns `None` if a user provides the certificate, or if the
+    /// listener serves plain text.
+    pub fn server_names(&self) -> Option<Vec<String>> {
+        let issues_certificate = !self.arguments.plaintext && self.arguments.tls_secret.is_none();
+        issues_certificate.then(|| server_names(&self.arguments.server_names, &self.namespace))
     }
 
     /// Returns the endpoint at which agents are served.

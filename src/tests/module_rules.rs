@@ -13,7 +13,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("effective_configs", &["api", "kubernetes", "revisions", "fleets"]),
     ("certificates", &["log_limiter", "api", "kubernetes"]),
     ("authentication", &["log_limiter", "api", "kubernetes", "fleets", "certificates"]),
-    ("controllers", &["api", "kubernetes", "fleets", "revisions", "agent_status", "effective_configs", "certificates"]),
+    (
+        "controllers",
+        &[
+            "log_limiter",
+            "api",
+            "kubernetes",
+            "fleets",
+            "revisions",
+            "agent_status",
+            "effective_configs",
+            "certificates",
+        ],
+    ),
     (
         "bridge",
         &[

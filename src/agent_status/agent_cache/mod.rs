@@ -12,12 +12,12 @@ use futures::StreamExt as _;
 use jiff::Timestamp;
 use kube::{Resource as _, runtime::watcher::Event};
 use opamp::InstanceUid;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{broadcast, watch};
 
 use super::{
     agent_summary::{AgentSummary, Interner, ObservedAgent, instance_uid_from_name, summarise},
-    deleted_revoked_agents::{DeletedRevokedAgent, DeletedRevokedAgents},
+    deleted_revoked_agents::DeletedRevokedAgents,
 };
 use crate::kubernetes::{Scope, WatchClient, WatchNamespace, watch_config};
 
@@ -93,7 +93,8 @@ impl AgentCache {
         if changes.is_empty() {
             return;
         }
-        self.shared.deleted_revoked_agents.lock().record_changes(&changes, Timestamp::now());
+        let deleted = changes.iter().filter(|it| it.after.is_none()).filter_map(|it| it.before.as_ref());
+        deleted.for_each(|agent| self.deleted_revoked_agents().record_deletion(agent, Timestamp::now()));
         self.shared.generation.send_modify(|generation| *generation += 1);
         for change in changes {
             // An error means that there is no receiver.
@@ -116,8 +117,8 @@ impl AgentCache {
 
     /// Returns the agents that were revoked when their objects were deleted, if that was a short time ago.
     #[must_use]
-    pub fn deleted_revoked_agents(&self) -> Vec<DeletedRevokedAgent> {
-        self.shared.deleted_revoked_agents.lock().current(Timestamp::now())
+    pub fn deleted_revoked_agents(&self) -> MutexGuard<'_, DeletedRevokedAgents> {
+        self.shared.deleted_revoked_agents.lock()
     }
 
     /// Returns the number of all objects.

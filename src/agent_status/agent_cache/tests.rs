@@ -108,10 +108,9 @@ fn a_deleted_revoked_agent_is_remembered() {
     let mut agent = serde_json::to_value(observed(UID, "telemetry", &json!({}))).expect("JSON");
     agent["spec"] = json!({"access": "Revoked"});
     let cache = AgentCache::with_agents([agent]);
-    assert_eq!(cache.deleted_revoked_agents(), []);
+    assert_eq!(cache.deleted_revoked_agents().deleted_at("telemetry", uid(UID)), None);
     cache.relist([]);
-    let deleted: Vec<_> = cache.deleted_revoked_agents().into_iter().map(|it| (it.namespace, it.uid)).collect();
-    assert_eq!(deleted, [("telemetry".into(), uid(UID))]);
+    assert!(cache.deleted_revoked_agents().deleted_at("telemetry", uid(UID)).is_some());
 }
 
 #[tokio::test]

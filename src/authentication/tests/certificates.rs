@@ -91,8 +91,8 @@ impl Ca {
             CertificateAuthority::load(self.pem.as_bytes(), &PrivateKey::from_pem(self.key.clone())).unwrap();
         let mut revocations = Revocations::default();
         let holder = HolderId::of("telemetry", &InstanceUid::generate());
-        let revocation = Revocation { holder, at: now, not_after: now + Duration::from_secs(3_600) };
-        revocations.revoke(key, CertificateFields::read(certificate).unwrap().serial, revocation);
+        let (issuer, serial) = (key, CertificateFields::read(certificate).unwrap().serial);
+        revocations.revoke(Revocation { issuer, serial, holder, at: now, not_after: now + Duration::from_secs(3_600) });
         let list = revocations.sign(&authority, 1, now).unwrap();
         PublishedRevocations { number: 1, signed_at: now, signed_by: key, revocations, list }
             .to_config_map("opamp-system")

@@ -29,8 +29,6 @@ use crate::{
     },
     certificates::{
         certificate_secret::{AgentCertificate, IssuedCertificateBundle},
-        issuance_snapshot::Issuer,
-        issuers::waiting_message,
         key::KeyId,
         pem::read_certificates,
     },
@@ -322,8 +320,7 @@ fn issued_view(
         }));
     }
     if let Some(due) = certificates.iter().find(|certificate| certificate.needs_answer()) {
-        let issuer = Issuer::from_settings(&fleet.enrollment.certificates);
-        let message = issuer.and_then(|issuer| waiting_message(due, &issuer));
+        let message = due.waiting_message(&fleet.enrollment.certificates);
         return Some(message.map_or(IssuedCertificateView::Pending, IssuedCertificateView::AwaitingSigner));
     }
     let refusals = certificates.iter().filter_map(|certificate| certificate.refusal.as_ref());

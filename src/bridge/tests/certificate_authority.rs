@@ -25,7 +25,6 @@ use crate::{
         csr::CertificateRequest,
         csr_submission::{CertificateRequestSubmission, SubmitRequestError},
         key::PrivateKey,
-        profile::ServerName,
         trust_store::TrustStore,
     },
 };
@@ -105,7 +104,7 @@ impl Leader {
 
     /// Sets the certificate of this replica's server to one for this host.
     pub(super) fn certifies(&self, replica: &Replica, host: &str) {
-        let name = ServerName::parse(host).expect("a name");
+        let name = host.to_owned();
         let (issued, key) = self.0.issue_server(&[name], Timestamp::now()).expect("a certificate");
         let (chain, key) = (issued.chain.as_bytes(), key.expose().as_bytes());
         replica.listener.replace(chain, key, Some(issued.ca), Timestamp::now()).expect("a good certificate");

@@ -14,20 +14,26 @@ use k8s_openapi::{ByteString, api::core::v1::Secret, apimachinery::pkg::apis::me
 use kube::ResourceExt as _;
 use opamp::InstanceUid;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use self::values::CertificateSecretValues;
 use super::{
-    CERTIFICATE_KEY, PRIVATE_KEY,
+    CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
     agent_name::{AgentName, is_plain},
     ca::Issued,
     config_maps::MANAGED_BY_LABEL,
     csr::CertificateRequest,
-    issuance_snapshot::Issuer,
     key::{KeyId, PrivateKey},
     pem::{read_certificates, write_certificates},
     serial::Serial,
 };
-use crate::{api::FLEET_LABEL, kubernetes::ObjectKey};
+use crate::{
+    api::{
+        FLEET_LABEL,
+        enrollment::{CertificateSettings, IssuerReference},
+    },
+    kubernetes::ObjectKey,
+};
 
 /// The type of the Secrets of agent certificates.
 pub const AGENT_CERTIFICATE_TYPE: &str = "opamp.dev/agent-certificate";
@@ -51,7 +57,6 @@ const RENEW_ANNOTATION: &str = "opamp.dev/renew";
 
 const NAME_PREFIX: &str = "opamp-cert-";
 const REQUEST_KEY: &str = "csr";
-const CA_KEY: &str = "ca.crt";
 /// The previous certificate for the same key, and the CA that signed it. It stays valid until the agent uses a newer
 /// one.
 const PREVIOUS_CERTIFICATE_KEY: &str = "previous.crt";
@@ -124,6 +129,20 @@ pub enum Signer {
     Operator,
     /// An external issuer. The certificate is valid while it is in the holder's Secret.
     External,
+}
+
+impl Signer {
+    /// Returns the name as in `enrollment.certificates.issuer`.
+    pub fn label(self) -> &'static str {
+        if self == Self::Operator { "Internal" } else { "CertManager" }
+    }
+}
+
+impl From<&CertificateSettings> for Signer {
+    /// The schema permits an `issuerRef` only for cert-manager, and requires it there.
+    fn from(settings: &CertificateSettings) -> Self {
+        if settings.issuer_ref.is_some() { Self::External } else { Self::Operator }
+    }
 }
 
 /// The fields that identify a certificate of an agent.
@@ -221,7 +240,7 @@ impl AgentCertificate {
     }
 
     /// Returns all certificates in the Secret, the newest first.
-    pub fn certificates(&self) -> impl Iterator<Item = &HeldCertificate> {
+    pub fn certificates(&self) -> impl Iterator<Item = &HeldCertificate> + Clone {
         self.issued.iter().flat_map(|bundle| std::iter::once(&bundle.certificate).chain(&bundle.previous))
     }
 
@@ -244,18 +263,39 @@ impl AgentCertificate {
         })
     }
 
-    /// Returns the sort key to choose among several certificates of one agent: the agent uses the greatest. A key of
-    /// the agent precedes a key of the operator, because the agent has asked for it. After that, the newest certificate
-    /// wins, because an agent that asks with another key may have lost the previous one.
-    pub fn preference(&self) -> Option<(KeyOrigin, Timestamp, Timestamp, &str)> {
-        let HeldCertificate { not_before, not_after, .. } = self.issued.as_ref()?.certificate;
-        Some((self.origin, not_before, not_after, &self.key.name))
+    /// Returns the name of the `CertificateRequest` for this issuer of cert-manager. The name changes with each renewal
+    /// and after a refusal, because an object that was refused once stays refused.
+    pub fn request_name(&self, IssuerReference { name, kind, group }: &IssuerReference) -> String {
+        let previous = self.issued.as_ref().map(|bundle| bundle.certificate.serial.to_string()).unwrap_or_default();
+        let subject = format!("{}/{}/{previous}/{}/{kind}.{group}/{name}", self.key, self.object_uid, self.attempt);
+        format!("{NAME_PREFIX}{}", KeyId(Sha256::digest(subject).into()).short())
+    }
+
+    /// Returns what the agent waits for if cert-manager must sign: who must act, on which object, and how.
+    pub fn waiting_message(&self, settings: &CertificateSettings) -> Option<String> {
+        let (name, namespace) = (self.request_name(settings.issuer_ref.as_ref()?), &self.key.namespace);
+        Some(format!(
+            "waiting for cert-manager to sign the CertificateRequest {name}; if nothing approves it automatically, an \
+             approver must run: cmctl approve {name} --namespace {namespace}"
+        ))
     }
 
     /// Returns whether this is the Secret for the key.
     pub fn matches_key(&self, key: &KeyId) -> bool {
         self.key.name == secret_name(&self.agent, key)
     }
+}
+
+/// Returns the Secret with the valid certificate that an agent should use. A key of the agent precedes a key of the
+/// operator, because the agent has asked for it. After that, the newest certificate wins, because an agent that asks
+/// with another key may have lost the previous one.
+pub fn best_certificate<'a>(
+    secrets: impl Iterator<Item = &'a Arc<AgentCertificate>>,
+    is_trusted: impl Fn(&KeyId) -> bool,
+    now: Timestamp,
+) -> Option<&'a Arc<AgentCertificate>> {
+    let valid = secrets.filter_map(|secret| Some((secret, &secret.valid_certificate(&is_trusted, now)?.certificate)));
+    Some(valid.max_by_key(|&(secret, held)| (secret.origin, held.not_before, held.not_after, &secret.key.name))?.0)
 }
 
 /// The holder of a certificate.
@@ -291,7 +331,7 @@ impl CertificateHolder {
         let annotations = [
             (SERIAL_ANNOTATION, issued.serial.to_string()),
             (NOT_AFTER_ANNOTATION, issued.not_after.to_string()),
-            (ISSUER_ANNOTATION, Issuer::Internal.label().to_owned()),
+            (ISSUER_ANNOTATION, Signer::Operator.label().to_owned()),
         ];
         self.secret(id, values, annotations)
     }
@@ -332,7 +372,7 @@ impl AgentCertificate {
     /// previous one. If the Secret already contains two certificates, the older one stays the previous one: the agent
     /// has never used the newer one, or the operator would have [removed](Self::remove_previous_patch) the older one.
     /// So the agent may know only the older one.
-    pub fn issue_patch(&self, issued: &Issued, signer: &Issuer) -> Value {
+    pub fn issue_patch(&self, issued: &Issued, signer: Signer) -> Value {
         let mut data = json!({
             CERTIFICATE_KEY: STANDARD.encode(&issued.chain),
             CA_KEY: STANDARD.encode(&issued.ca),

@@ -14,6 +14,7 @@ use super::{
         csr::MAX_REQUEST,
         key::{KeyId, PrivateKey},
         pem::{read_certificates, write_certificates},
+        secret_value,
         x509::{CertificateFields, CertificateRole, is_signed_by},
     },
     CA_KEY, CERTIFICATE_KEY, CertificateRefusal, HeldCertificate, ISSUER_ANNOTATION, IssuedCertificateBundle,
@@ -35,8 +36,7 @@ pub(super) struct CertificateSecretValues<'a> {
 
 impl<'a> CertificateSecretValues<'a> {
     fn get(&self, key: &'static str, limit: usize) -> Result<Option<&'a [u8]>, StoredError> {
-        let value = self.secret.data.as_ref().and_then(|data| data.get(key));
-        let value = value.map(|value| value.0.as_slice()).filter(|value| !value.is_empty());
+        let value = secret_value(self.secret, key);
         if value.is_some_and(|value| value.len() > limit) { Err(StoredError::TooLarge(key)) } else { Ok(value) }
     }
 
@@ -52,7 +52,7 @@ impl<'a> CertificateSecretValues<'a> {
 
     pub(super) fn private_key(&self) -> Result<Option<PrivateKey>, StoredError> {
         let Some(bytes) = self.get(PRIVATE_KEY, MAX_KEY_BYTES)? else { return Ok(None) };
-        let key = PrivateKey::from_pem(String::from_utf8(bytes.to_vec()).map_err(|_| StoredError::Key)?);
+        let key = PrivateKey::from_bytes(bytes);
         let is_valid = key.id().is_some_and(|id| self.matches_name(&id));
         if is_valid { Ok(Some(key)) } else { Err(StoredError::Key) }
     }

@@ -11,20 +11,20 @@ use crate::{
     certificates::{
         ca::{CertificateAuthority, Issued},
         certificate_secret::{
-            AGENT_LABEL, AgentCertificate, CertificateHolder, KeyOrigin, REFUSED_ANNOTATION, SERIAL_ANNOTATION,
+            AGENT_LABEL, AgentCertificate, CertificateHolder, KeyOrigin, REFUSED_ANNOTATION, SERIAL_ANNOTATION, Signer,
             StoredError,
         },
-        csr::{CertificateRequest, PublicKey},
-        issuance_snapshot::Issuer,
+        csr::CertificateRequest,
+        key::PublicKey,
         key::{KeyId, PrivateKey},
     },
 };
 
-pub(in crate::certificates) fn holder(number: u8) -> CertificateHolder {
+pub(crate) fn holder(number: u8) -> CertificateHolder {
     CertificateHolder { agent: uid(number), namespace: "telemetry".into(), fleet: "edge".into() }
 }
 
-pub(in crate::certificates) fn request(number: u8) -> CertificateRequest {
+pub(crate) fn request(number: u8) -> CertificateRequest {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = rcgen::DistinguishedName::new();
     let pem = parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
@@ -43,7 +43,7 @@ fn operator_born() -> Secret {
 }
 
 /// Applies a merge patch like the API server.
-pub(super) fn merge(into: &mut Value, patch: &Value) {
+pub(crate) fn merge(into: &mut Value, patch: &Value) {
     let Some(fields) = patch.as_object() else {
         *into = patch.clone();
         return;
@@ -60,7 +60,7 @@ pub(super) fn merge(into: &mut Value, patch: &Value) {
     }
 }
 
-pub(in crate::certificates) fn patched(secret: &Secret, patch: &Value) -> Secret {
+pub(crate) fn patched(secret: &Secret, patch: &Value) -> Secret {
     let mut object = serde_json::to_value(secret).unwrap();
     merge(&mut object, patch);
     serde_json::from_value(object).unwrap()
@@ -82,7 +82,7 @@ fn issued_certificate_is_added_to_the_request_secret() {
     let (authority, request) = (authority(), request(1));
     let secret = holder(1).request_secret(&request);
     let issued = issue(&authority, request.key(), 0);
-    let answered = patched(&secret, &AgentCertificate::read(&secret).unwrap().issue_patch(&issued, &Issuer::Internal));
+    let answered = patched(&secret, &AgentCertificate::read(&secret).unwrap().issue_patch(&issued, Signer::Operator));
     let read = AgentCertificate::read(&answered).unwrap();
     let given = read.issued.clone().unwrap();
     assert!(!read.needs_answer());
@@ -99,12 +99,12 @@ fn renewal_with_the_same_key_keeps_the_previous_certificate_until_removed() {
     let mut secret = holder(1).request_secret(&request);
     let read = |secret: &Secret| AgentCertificate::read(secret).unwrap();
     let first = issue(&authority, request.key(), 0);
-    secret = patched(&secret, &read(&secret).issue_patch(&first, &Issuer::Internal));
+    secret = patched(&secret, &read(&secret).issue_patch(&first, Signer::Operator));
     secret = patched(&secret, &read(&secret).renewal_patch("edge"));
     assert!(read(&secret).needs_answer());
     assert!(read(&secret).request.is_some());
     let second = issue(&authority, request.key(), 300);
-    secret = patched(&secret, &read(&secret).issue_patch(&second, &Issuer::Internal));
+    secret = patched(&secret, &read(&secret).issue_patch(&second, Signer::Operator));
     assert!(!read(&secret).needs_answer());
     let serials: Vec<_> = read(&secret).certificates().map(|held| held.serial.clone()).collect();
     assert_eq!(serials, [second.serial.clone(), first.serial]);

@@ -1,13 +1,6 @@
 //! Shared fixtures, and tests that concern several modules.
 
-mod api_server;
-mod ca_rotation;
-pub(super) mod certificate_secret;
-mod cluster;
-mod controller;
-mod convergence;
-mod external_issuers;
-mod random_events;
+pub(crate) mod certificate_secret;
 mod requests;
 mod superseded;
 mod tenant_isolation;
@@ -22,39 +15,39 @@ use rustls_pki_types::CertificateDer;
 use super::{
     agent_name::AgentName,
     ca::{AuthorityError, CertificateAuthority, Issued, common_name},
-    csr::PublicKey,
     key::PrivateKey,
+    key::PublicKey,
     pem::write_certificates,
 };
 
 /// How long agent certificates are valid in tests, in seconds.
-pub(super) const AGENT_LIFETIME: i64 = 604_800;
+pub(crate) const AGENT_LIFETIME: i64 = 604_800;
 
 /// Returns the time `seconds` after the start of the tests.
-pub(super) fn at(seconds: i64) -> Timestamp {
+pub(crate) fn at(seconds: i64) -> Timestamp {
     Timestamp::from_second(1_764_500_000 + seconds).unwrap()
 }
 
-pub(super) fn uid(number: u8) -> InstanceUid {
+pub(crate) fn uid(number: u8) -> InstanceUid {
     InstanceUid::from_name(&format!("0190a5c4-7e2f-7cc0-8000-0000000000{number:02x}")).unwrap()
 }
 
-pub(super) fn name(number: u8) -> AgentName {
+pub(crate) fn name(number: u8) -> AgentName {
     AgentName { cluster: "c".into(), namespace: "telemetry".into(), fleet: "edge".into(), uid: uid(number) }
 }
 
-pub(super) fn authority() -> CertificateAuthority {
+pub(crate) fn authority() -> CertificateAuthority {
     CertificateAuthority::generate("c", at(0)).unwrap().0
 }
 
 /// Issues a certificate for agent 1.
-pub(super) fn issue(authority: &CertificateAuthority, seconds: i64) -> Result<Issued, AuthorityError> {
+pub(crate) fn issue(authority: &CertificateAuthority, seconds: i64) -> Result<Issued, AuthorityError> {
     let key = PublicKey::of(&KeyPair::generate().unwrap()).unwrap();
     authority.issue_agent(&name(1), &key, Duration::from_secs(604_800), at(seconds))
 }
 
 /// Returns an intermediate CA like one that an admin provides, and the root above it.
-pub(super) fn intermediate(now: Timestamp) -> (CertificateAuthority, CertificateDer<'static>) {
+pub(crate) fn intermediate(now: Timestamp) -> (CertificateAuthority, CertificateDer<'static>) {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = common_name("Corporate root");
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -7,21 +7,15 @@ use kube::{ResourceExt as _, runtime::watcher::Event};
 use rcgen::{CertificateParams, KeyPair};
 use rustls_pki_types::CertificateDer;
 
-use super::{
-    at, authority,
-    certificate_secret::{holder, patched},
-    cluster::World,
-    name,
-};
+use super::{at, authority, certificate_secret::holder, name};
 use crate::{
     certificates::{
         ca::{CertificateAuthority, Issued},
         certificate_cache::CertificateCache,
         client_verifier::ClientCertificateError,
         config_maps::TrustedAuthorities,
-        csr::PublicKey,
-        issuance_snapshot::{CertificateEligibility, KeyGenerator},
         key::PrivateKey,
+        key::PublicKey,
         pem::read_certificates,
         serial::Serial,
         trust_store::{TrustSnapshot, TrustStore},
@@ -137,32 +131,4 @@ fn certificate_is_valid_until_its_successor_is_used() {
     certificates.apply_event(&None, Event::Apply(shorter_secret));
     assert_eq!(identify(&former), Err(ClientCertificateError::Superseded), "its successor ends before it");
     assert_eq!(identify(&shorter), expected);
-}
-
-#[test]
-fn repeated_renewals_keep_the_certificate_in_use() {
-    let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Agent);
-    let name = world.ask(1);
-    world.settle();
-    let serials = |world: &World| world.of(1)[0].certificates().map(|held| held.serial.clone()).collect::<Vec<_>>();
-    let mut used = serials(&world)[0].clone();
-    world.member(1).current_serial = Some(used.clone());
-    for (case, is_last_used) in
-        [("first", false), ("second", false), ("third", true), ("used when asked for", false), ("again", false)]
-    {
-        world.pass(10);
-        let renewal = world.of(1)[0].renewal_patch("edge");
-        world.secrets.insert(name.clone(), patched(&world.secrets[&name], &renewal));
-        world.settle();
-        let held = serials(&world);
-        assert_eq!((held.len(), &held[1]), (2, &used), "{case}");
-        if is_last_used {
-            used = held[0].clone();
-            world.member(1).current_serial = Some(used.clone());
-        }
-    }
-    world.member(1).current_serial = Some(serials(&world)[0].clone());
-    world.settle();
-    assert_eq!(serials(&world).len(), 1);
 }

@@ -89,7 +89,7 @@ fn certificate_for_the_same_key_in_another_namespace_does_not_supersede() {
     let certificate = crate::certificates::pem::read_certificates(issued.chain.as_bytes()).unwrap().remove(0);
     let bundle = vec![own.certificate().clone()];
     let published = TrustedAuthorities { cluster: "c".into(), bundle, issuers: BTreeSet::from([own.fields().key]) };
-    let trust = nobody().with_authorities(&published.to_config_map("opamp-system")).unwrap();
+    let trust = nobody().with_config_map(&published.to_config_map("opamp-system")).unwrap();
     let longer = stored(&request, &signed(&request, &foreign, 6_000));
     for (case, secret, expected) in [
         ("of another namespace", copied(&longer), None),

@@ -30,12 +30,7 @@ use super::{
 use crate::{
     agent_status::{agent_cache::AgentCache, tests::api_server::ApiServer},
     api::remote_config::RemoteConfig,
-    certificates::{
-        self,
-        certificate_cache::CertificateCache,
-        controller::{CertificateControllerSettings, Findings},
-        trust_store::TrustStore,
-    },
+    controllers::certificate_context::{CertificateContext, Findings},
     controllers::inputs::InputEvent,
     effective_configs::{EffectiveConfigMetrics, Store},
     fleets::{CatalogHandle, Policy},
@@ -113,7 +108,7 @@ fn context(client: Client, agents: impl IntoIterator<Item = Value>) -> Context {
     let requests = ApiRequests::new(RateLimits::default());
     Context {
         client: client.clone(),
-        watch_client: client.into(),
+        watch_client: client.clone().into(),
         scope: Scope::All,
         namespace: "opamp-system".into(),
         replica: "replica-0".into(),
@@ -122,16 +117,9 @@ fn context(client: Client, agents: impl IntoIterator<Item = Value>) -> Context {
         catalog: CatalogHandle::fixed(Vec::new(), Policy::default()),
         effective_configs: Store::new(Scope::All, requests.clone(), EffectiveConfigMetrics::default()),
         metrics: super::ControllerMetrics::default(),
-        certificates: CertificateCache::new(&Scope::All),
-        trust_store: TrustStore::new(),
+        certificates: CertificateContext::empty(client),
         max_agents: 10_000,
         unusable_cas: watch::channel(BTreeMap::new()).1,
-        certificate_settings: CertificateControllerSettings {
-            namespace: "opamp-system".into(),
-            cluster: None,
-            server_names: None,
-        },
-        certificate_metrics: certificates::metrics::CertificateMetrics::default(),
         requests,
     }
 }

@@ -21,13 +21,13 @@ use tokio::sync::watch;
 use crate::{
     agent_status::agent_cache::AgentCache,
     api::agent_fleet::AgentFleet,
-    certificates::{
-        self,
-        certificate_cache::CertificateCache,
-        controller::{CertificateControllerSettings, Findings},
-        trust_store::TrustStore,
+    controllers::{
+        Context, ControllerMetrics,
+        certificate_context::{CertificateContext, Findings},
+        inputs::InputEvent,
+        leader::Leader,
+        watches::ControllerEvent,
     },
-    controllers::{Context, ControllerMetrics, inputs::InputEvent, leader::Leader, watches::ControllerEvent},
     effective_configs::{EffectiveConfigMetrics as TextMetrics, Store},
     fleets::{
         CatalogHandle, FleetEntry, LoadedRevision, Policy,
@@ -188,16 +188,9 @@ impl World {
             catalog: Arc::clone(&catalog),
             effective_configs: Store::new(Scope::All, requests.clone(), TextMetrics::default()),
             metrics: ControllerMetrics::default(),
-            certificates: CertificateCache::new(&Scope::All),
-            trust_store: TrustStore::new(),
+            certificates: CertificateContext::empty(client.clone()),
             max_agents: 10_000,
             unusable_cas: watch::channel(BTreeMap::new()).1,
-            certificate_settings: CertificateControllerSettings {
-                namespace: "opamp-system".into(),
-                cluster: None,
-                server_names: None,
-            },
-            certificate_metrics: certificates::metrics::CertificateMetrics::default(),
             requests,
         };
         let mut leader =

@@ -3,15 +3,12 @@
 
 use proptest::prelude::*;
 
-use super::{cluster::World, uid};
-use crate::certificates::{
-    issuance_snapshot::{CertificateEligibility, Finalizer, IssuanceSnapshot, KeyGenerator, Member},
-    revocation_list::HolderId,
-};
+use super::{Eligibility, Member, agent_key, cluster::World, uid};
+use crate::certificates::{certificate_secret::KeyOrigin, revocation_list::HolderId};
 
 #[derive(Clone, Debug)]
 enum Event {
-    Join(u8, CertificateEligibility, KeyGenerator),
+    Join(u8, Eligibility, KeyOrigin),
     Leave(u8),
     Ask(u8),
     /// The agent connects with its newest certificate.
@@ -23,14 +20,14 @@ enum Event {
 
 fn event() -> impl Strategy<Value = Event> {
     let eligibility = prop_oneof![
-        4 => Just(CertificateEligibility::Admitted),
-        1 => Just(CertificateEligibility::PendingApproval),
-        1 => Just(CertificateEligibility::Denied),
-        1 => Just(CertificateEligibility::Revoked)
+        4 => Just(Eligibility::Admitted),
+        1 => Just(Eligibility::PendingApproval),
+        1 => Just(Eligibility::Denied),
+        1 => Just(Eligibility::Revoked)
     ];
-    let key_generator = prop_oneof![Just(KeyGenerator::Agent), Just(KeyGenerator::Operator)];
+    let key_origin = prop_oneof![Just(KeyOrigin::Agent), Just(KeyOrigin::Operator)];
     prop_oneof![
-        4 => (1..4_u8, eligibility, key_generator).prop_map(|(agent, access, key)| Event::Join(agent, access, key)),
+        4 => (1..4_u8, eligibility, key_origin).prop_map(|(agent, access, key)| Event::Join(agent, access, key)),
         1 => (1..4_u8).prop_map(Event::Leave),
         3 => (1..4_u8).prop_map(Event::Ask),
         3 => (1..4_u8).prop_map(Event::Use),
@@ -41,22 +38,22 @@ fn event() -> impl Strategy<Value = Event> {
 
 fn happen(world: &mut World, event: &Event) {
     match *event {
-        Event::Join(agent, eligibility, key_generator) => {
-            let key = IssuanceSnapshot::agent_key("telemetry", &uid(agent));
-            let before = world.snapshot.members.get(&key).cloned();
-            let member = world.join(agent, eligibility, key_generator);
+        Event::Join(agent, eligibility, key_origin) => {
+            let key = agent_key("telemetry", &uid(agent));
+            let before = world.resources.members.get(&key).cloned();
+            let member = world.join(agent, eligibility, key_origin);
             if let Some(before) = before {
-                *member = Member { eligibility, key_generator, ..before };
+                *member = Member { eligibility, key_origin, ..before };
             }
         }
         Event::Leave(agent) => {
-            let key = IssuanceSnapshot::agent_key("telemetry", &uid(agent));
+            let key = agent_key("telemetry", &uid(agent));
             // An object with a finalizer is not deleted.
-            if world.snapshot.members.get(&key).is_some_and(|member| member.finalizer == Finalizer::Absent) {
-                world.snapshot.members.remove(&key);
+            if world.resources.members.get(&key).is_some_and(|member| !member.has_finalizer) {
+                world.resources.members.remove(&key);
             }
         }
-        Event::Ask(agent) => drop(world.ask(agent)),
+        Event::Ask(agent) => drop(world.submit_csr(agent)),
         Event::Use(agent) => world.connect(agent),
         Event::DeleteSecrets(agent) => {
             for certificate in world.of(agent) {
@@ -71,24 +68,24 @@ fn happen(world: &mut World, event: &Event) {
 fn check(world: &World) -> Result<(), TestCaseError> {
     for number in 1..4 {
         let found = world.of(number);
-        let member = world.snapshot.member("telemetry", &uid(number));
+        let member = world.resources.members.get(&agent_key("telemetry", &uid(number)));
         let valid =
             found.iter().filter_map(|it| it.issued.as_ref()).filter(|given| given.certificate.not_after > world.now);
         let valid = valid.count();
-        match member.map(|member| (member.eligibility, member.key_generator)) {
-            Some((CertificateEligibility::Admitted, key_generator)) => {
+        match member.map(|member| (member.eligibility, member.key_origin)) {
+            Some((Eligibility::Admitted, key_origin)) => {
                 prop_assert!(found.iter().all(|it| !it.needs_answer()), "a request is left without an answer");
-                prop_assert!(key_generator == KeyGenerator::Agent || valid > 0, "agent {number} has no certificate");
+                prop_assert!(key_origin == KeyOrigin::Agent || valid > 0, "agent {number} has no certificate");
                 prop_assert!(valid <= 2, "agent {number} has {valid}");
             }
-            Some((CertificateEligibility::Revoked, _)) => {
+            Some((Eligibility::Revoked, _)) => {
                 prop_assert!(found.is_empty(), "a revoked agent has something left");
             }
-            Some((CertificateEligibility::PendingApproval | CertificateEligibility::Denied, _)) => {}
+            Some((Eligibility::PendingApproval | Eligibility::Denied, _)) => {}
             None => prop_assert!(found.is_empty(), "something is left of an agent that is gone"),
         }
         if let Some(member) = member {
-            prop_assert_eq!(member.finalizer, Finalizer::Absent);
+            prop_assert!(!member.has_finalizer);
         }
     }
     Ok(())
@@ -96,10 +93,10 @@ fn check(world: &World) -> Result<(), TestCaseError> {
 
 /// Checks that no revoked agent can connect with the certificate that it has used last.
 fn check_revocations(world: &World) -> Result<(), TestCaseError> {
-    let revoked_at = world.revocations().map(|list| list.revocations.last_revocations()).unwrap_or_default();
-    for member in world.snapshot.members.values().filter(|it| it.eligibility == CertificateEligibility::Revoked) {
+    let list = world.revocations().unwrap().revocations;
+    for member in world.resources.members.values().filter(|it| it.eligibility == Eligibility::Revoked) {
         let is_expired = member.current_not_after.is_none_or(|not_after| not_after <= world.now);
-        let revoked_at = revoked_at.get(&HolderId::of("telemetry", &member.agent)).copied();
+        let revoked_at = list.revoked_at(HolderId::of("telemetry", &member.agent));
         prop_assert!(is_expired || member.in_use_since <= revoked_at, "{:?} is not revoked", member.agent);
     }
     Ok(())

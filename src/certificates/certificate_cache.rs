@@ -17,6 +17,7 @@ use tokio::sync::{broadcast, watch};
 use super::{
     certificate_secret::{
         AGENT_CERTIFICATE_TYPE, AgentCertificate, CertificateHolder, HeldCertificate, IssuedCertificateBundle, Signer,
+        best_certificate,
     },
     client_verifier::{ClientCertificateError, VerifiedClientCertificate},
     key::KeyId,
@@ -35,13 +36,8 @@ const CHANGE_CHANNEL_CAPACITY: usize = 1024;
 /// The certificates of all agents. Clones share one cache.
 #[derive(Clone)]
 pub struct CertificateCache {
-    shared: Arc<CertificateCacheInner>,
-}
-
-struct CertificateCacheInner {
-    known: RwLock<CachedCertificates>,
+    known: Arc<RwLock<CachedCertificates>>,
     changes: broadcast::Sender<InstanceUid>,
-    generation: watch::Sender<u64>,
     synced: watch::Sender<bool>,
 }
 
@@ -55,14 +51,8 @@ impl CertificateCache {
             by_digest: BTreeSet::new(),
             last_ca: "".into(),
         };
-        Self {
-            shared: Arc::new(CertificateCacheInner {
-                known: RwLock::new(known),
-                changes: broadcast::Sender::new(CHANGE_CHANNEL_CAPACITY),
-                generation: watch::Sender::new(0),
-                synced: watch::Sender::new(false),
-            }),
-        }
+        let changes = broadcast::Sender::new(CHANGE_CHANNEL_CAPACITY);
+        Self { known: Arc::new(RwLock::new(known)), changes, synced: watch::Sender::new(false) }
     }
 
     /// Watches the Secrets in the scope that the cache was created for, until the future is dropped.
@@ -76,48 +66,53 @@ impl CertificateCache {
 
     /// Processes an event of the watch on `part`.
     pub fn apply_event(&self, part: &WatchNamespace, event: Event<Secret>) {
-        self.update(|known| known.take(part, event));
+        self.update(&mut self.known.write(), part, event);
     }
 
     /// Processes the response to a write of this replica, without waiting for the watch. Ignores the response if the
     /// watch has already delivered a newer version, such as the answer to a request, because the watch would not
     /// deliver that version again.
     pub fn apply_response(&self, secret: Secret) {
-        self.update(|known| known.note(secret));
+        // Resource versions are numbers that grow with each write, because they come from etcd.
+        let number = |version: Option<&str>| version?.parse::<u64>().ok();
+        let mut known = self.known.write();
+        if number(known.objects.version(&ObjectKey::of(&secret))) <= number(secret.resource_version().as_deref()) {
+            self.update(&mut known, &None, Event::Apply(secret));
+        }
     }
 
-    fn update(&self, change: impl FnOnce(&mut CachedCertificates) -> Vec<InstanceUid>) {
-        let (agents, synced) = {
-            let mut known = self.shared.known.write();
-            (change(&mut known), known.objects.is_complete())
-        };
-        self.shared.synced.send_if_modified(|was| std::mem::replace(was, synced) != synced);
-        if agents.is_empty() {
-            return;
-        }
-        self.shared.generation.send_modify(|generation| *generation += 1);
-        for agent in agents {
+    /// Removes a Secret that this replica has deleted, without waiting for the watch.
+    pub fn apply_deletion(&self, key: &ObjectKey) {
+        let mut secret = Secret::default();
+        (secret.metadata.namespace, secret.metadata.name) = (Some(key.namespace.clone()), Some(key.name.clone()));
+        self.apply_event(&None, Event::Delete(secret));
+    }
+
+    fn update(&self, known: &mut CachedCertificates, part: &WatchNamespace, event: Event<Secret>) {
+        for agent in known.apply(part, event) {
             // An error means that there are no subscribers.
-            let _ = self.shared.changes.send(agent);
+            let _ = self.changes.send(agent);
         }
+        self.synced.send_replace(known.objects.is_complete());
     }
 
     /// Returns whether all Secrets were listed once. Before that, a missing certificate may still exist.
     #[must_use]
     pub fn is_synced(&self) -> bool {
-        *self.shared.synced.borrow()
+        *self.synced.borrow()
     }
 
     /// Waits until [`Self::is_synced`] returns true.
     pub async fn wait_until_synced(&self) {
         // Waiting cannot fail, because `self` holds the sender.
-        let _ = self.shared.synced.subscribe().wait_for(|synced| *synced).await;
+        let _ = self.synced.subscribe().wait_for(|synced| *synced).await;
     }
 
     /// Returns the certificates and requests of an agent in all namespaces.
     #[must_use]
     pub fn of_agent(&self, agent: &InstanceUid) -> Vec<Arc<AgentCertificate>> {
-        self.shared.known.read().of(agent)
+        let known = self.known.read();
+        known.find(&known.by_agent, *agent).cloned().collect()
     }
 
     /// Returns the certificates and requests of an agent in one namespace. Users who can write Secrets in other
@@ -130,13 +125,13 @@ impl CertificateCache {
     /// Returns all certificates, by namespace and name.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<AgentCertificate>> {
-        self.shared.known.read().objects.iter().map(|(_, certificate)| Arc::clone(certificate)).collect()
+        self.known.read().objects.iter().map(|(_, certificate)| Arc::clone(certificate)).collect()
     }
 
     /// Returns the certificate in the Secret with this key.
     #[must_use]
     pub fn get(&self, key: &ObjectKey) -> Option<Arc<AgentCertificate>> {
-        self.shared.known.read().objects.get(key).cloned()
+        self.known.read().objects.get(key).cloned()
     }
 
     /// Returns the certificate to offer to the agent as a member of this fleet. Among the valid certificates, prefers
@@ -151,13 +146,9 @@ impl CertificateCache {
         trust: &TrustSnapshot,
         now: Timestamp,
     ) -> Option<(Arc<AgentCertificate>, Arc<IssuedCertificateBundle>)> {
-        let certificates = self.of_agent_in(namespace, agent).into_iter();
-        certificates
-            .filter(|it| it.fleet == fleet)
-            .filter_map(|it| {
-                it.valid_certificate(|issuer| trust.trusts(issuer), now).cloned().map(|bundle| (it, bundle))
-            })
-            .max_by(|(one, _), (other, _)| one.preference().cmp(&other.preference()))
+        let secrets = self.of_agent_in(namespace, agent);
+        let best = best_certificate(secrets.iter().filter(|it| it.fleet == fleet), |issuer| trust.trusts(issuer), now)?;
+        Some((Arc::clone(best), best.issued.clone()?))
     }
 
     /// Identifies the holder of a certificate. The client has proved in the TLS handshake that it owns the key. One of
@@ -174,10 +165,8 @@ impl CertificateCache {
             Ok(found) => return Ok(found),
             Err(refusal) => refusal,
         };
-        let Some((found, held)) = self.find_holder(certificate) else { return Err(refusal) };
-        if found.issued.as_ref().is_none_or(|bundle| bundle.signer == Signer::Operator) {
-            return Err(refusal);
-        }
+        let is_external = |it: &AgentCertificate| it.issued.as_ref().is_some_and(|it| it.signer == Signer::External);
+        let (found, held) = self.find_holder(certificate).filter(|(found, _)| is_external(found)).ok_or(refusal)?;
         let HeldCertificate { issuer, serial, not_before, not_after, .. } = held;
         if trust.is_revoked(&issuer, &serial) {
             return Err(ClientCertificateError::Revoked);
@@ -196,17 +185,17 @@ impl CertificateCache {
     /// Returns whether the certificate by which a client was authenticated is still valid. It must not be revoked, and
     /// its CA must still be trusted. A certificate from an external issuer must still be in the Secret of its holder.
     /// Returns true for all other credentials. Call this when [`super::trust_store::TrustStore::subscribe_to_changes`]
-    /// or [`Self::subscribe_to_changes`] reports a change.
+    /// or [`Self::subscribe_to_agents`] reports a change.
     #[must_use]
     pub fn is_still_valid(&self, trust: &TrustSnapshot, identity: &Identity, issuer: KeyId, serial: &[u8]) -> bool {
         let Identity::Certificate { namespace, uid, .. } = identity else { return true };
         let Some(serial) = Serial::from_der(serial) else { return false };
         let is_it = |held: &HeldCertificate| held.issuer == issuer && held.serial == serial;
-        let is_others = |it: &Arc<AgentCertificate>| {
+        let is_external = |it: &Arc<AgentCertificate>| {
             it.issued.as_ref().is_some_and(|bundle| bundle.signer == Signer::External) && it.certificates().any(is_it)
         };
         !trust.is_revoked(&issuer, &serial)
-            && (trust.trusts(&issuer) || self.of_agent_in(namespace, uid).iter().any(is_others))
+            && (trust.trusts(&issuer) || self.of_agent_in(namespace, uid).iter().any(is_external))
     }
 
     /// Returns whether the agent has connected with a newer certificate (CON-10). If so, the Secrets contain a newer
@@ -215,14 +204,9 @@ impl CertificateCache {
     fn is_superseded(&self, found: &VerifiedClientCertificate) -> bool {
         let Identity::Certificate { namespace, uid, .. } = &found.identity else { return false };
         let known = self.of_agent_in(namespace, uid);
-        let mut is_latest = true;
-        for held in known.iter().flat_map(|it| it.certificates()) {
-            if held.issuer == found.issuer && held.serial == found.serial {
-                return false;
-            }
-            is_latest &= held.not_before <= found.not_before;
-        }
-        !is_latest
+        let mut held = known.iter().flat_map(|it| it.certificates());
+        let is_held = held.clone().any(|held| held.issuer == found.issuer && held.serial == found.serial);
+        !is_held && held.any(|held| held.not_before > found.not_before)
     }
 
     /// Returns the Secret that contains exactly this certificate, and the fields that identify the certificate.
@@ -231,7 +215,7 @@ impl CertificateCache {
     #[must_use]
     pub fn find_holder(&self, certificate: &CertificateDer<'_>) -> Option<(Arc<AgentCertificate>, HeldCertificate)> {
         let digest: [u8; 32] = Sha256::digest(certificate).into();
-        let known = self.shared.known.read();
+        let known = self.known.read();
         let secrets = known.find(&known.by_digest, digest);
         let oldest = secrets.min_by(|one, other| (one.created_at, &one.key).cmp(&(other.created_at, &other.key)));
         let found = Arc::clone(oldest?);
@@ -242,13 +226,7 @@ impl CertificateCache {
     /// Returns a channel with the agents whose certificates or requests have changed.
     #[must_use]
     pub fn subscribe_to_agents(&self) -> broadcast::Receiver<InstanceUid> {
-        self.shared.changes.subscribe()
-    }
-
-    /// Returns a channel that reports each change, without the agent.
-    #[must_use]
-    pub fn subscribe_to_changes(&self) -> watch::Receiver<u64> {
-        self.shared.generation.subscribe()
+        self.changes.subscribe()
     }
 }
 
@@ -264,10 +242,6 @@ struct CachedCertificates {
 }
 
 impl CachedCertificates {
-    fn of(&self, agent: &InstanceUid) -> Vec<Arc<AgentCertificate>> {
-        self.find(&self.by_agent, *agent).cloned().collect()
-    }
-
     /// Returns the certificates that have this key in an index.
     fn find<'a, K: Copy + Ord>(
         &'a self,
@@ -278,15 +252,7 @@ impl CachedCertificates {
         entries.filter_map(move |(_, secret)| self.objects.get(secret))
     }
 
-    fn note(&mut self, secret: Secret) -> Vec<InstanceUid> {
-        // Resource versions are numbers that grow with each write, because they come from etcd.
-        let number = |version: &str| version.parse::<u64>().ok();
-        let known = self.objects.version(&ObjectKey::of(&secret)).and_then(number);
-        let is_late = known > secret.metadata.resource_version.as_deref().and_then(number);
-        if is_late { Vec::new() } else { self.take(&None, Event::Apply(secret)) }
-    }
-
-    fn take(&mut self, part: &WatchNamespace, event: Event<Secret>) -> Vec<InstanceUid> {
+    fn apply(&mut self, part: &WatchNamespace, event: Event<Secret>) -> Vec<InstanceUid> {
         let ca = &mut self.last_ca;
         let changes = self.objects.apply(part, event, |secret: Secret| reduce(&secret, ca));
         let mut agents = Vec::new();
@@ -312,14 +278,11 @@ impl CachedCertificates {
 /// Returns what the cache keeps of a Secret. Returns `None` for an invalid Secret: the cache keeps the last valid
 /// version, because a user may repair the Secret.
 fn reduce(secret: &Secret, ca: &mut Arc<str>) -> Option<Arc<AgentCertificate>> {
-    let mut read = match AgentCertificate::read(secret) {
-        Ok(read) => read,
-        Err(error) => {
-            let (namespace, name) = (secret.namespace().unwrap_or_default(), secret.name_any());
-            tracing::warn!(namespace, name, %error, "cannot parse the Secret of an agent certificate; keeping its last valid version");
-            return None;
-        }
-    };
+    let read = AgentCertificate::read(secret).inspect_err(|error| {
+        let secret = ObjectKey::of(secret);
+        tracing::warn!(%secret, %error, "cannot parse the Secret of an agent certificate; keeping its last valid version");
+});
+    let mut read = read.ok()?;
     if let Some(bundle) = read.issued.as_mut().and_then(Arc::get_mut) {
         if bundle.ca == *ca {
             bundle.ca = Arc::clone(ca);
@@ -336,9 +299,8 @@ mod tests {
     use crate::certificates::{
         ca::CertificateAuthority,
         config_maps::TrustedAuthorities,
-        csr::PublicKey,
-        issuance_snapshot::Issuer,
         key::PrivateKey,
+        key::PublicKey,
         tests::{
             at, authority,
             certificate_secret::{holder, patched, request},
@@ -350,7 +312,7 @@ mod tests {
         let bundle = vec![authority.certificate().clone()];
         let issuers = [authority.fields().key].into();
         let published = TrustedAuthorities { cluster: "c".into(), bundle, issuers };
-        TrustSnapshot::default().with_authorities(&published.to_config_map("opamp-system")).unwrap()
+        TrustSnapshot::default().with_config_map(&published.to_config_map("opamp-system")).unwrap()
     }
 
     fn versioned(mut secret: Secret, version: u32) -> Secret {
@@ -380,7 +342,7 @@ mod tests {
         let secret = holder(1).request_secret(&request);
         let lifetime = std::time::Duration::from_secs(lifetime);
         let issued = authority.issue_agent(&name(1), request.key(), lifetime, at(seconds)).unwrap();
-        let patch = AgentCertificate::read(&secret).unwrap().issue_patch(&issued, &Issuer::Internal);
+        let patch = AgentCertificate::read(&secret).unwrap().issue_patch(&issued, Signer::Operator);
         versioned(patched(&secret, &patch), 1)
     }
 
@@ -452,7 +414,7 @@ mod tests {
         let (own, request) = (authority(), request(1));
         let asked = versioned(holder(1).request_secret(&request), 9);
         let issued = issue(&own, request.key(), 0);
-        let patch = AgentCertificate::read(&asked).unwrap().issue_patch(&issued, &Issuer::Internal);
+        let patch = AgentCertificate::read(&asked).unwrap().issue_patch(&issued, Signer::Operator);
         let answered = versioned(patched(&asked, &patch), 10);
         let certificates = CertificateCache::new(&Scope::All);
         let is_answered = || certificates.of_agent(&uid(1)).first().map(|it| it.issued.is_some());

@@ -22,7 +22,7 @@ type Answer = Response<UnsyncBoxBody<Bytes, std::io::Error>>;
 
 /// The write at which the client dies.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Death {
+pub(super) enum Crash {
     /// The server does not receive the write.
     Before(usize),
     /// The server applies the write, but the client receives no answer.
@@ -37,7 +37,7 @@ struct State {
     /// All events: the version, the resource, and the watch event.
     log: Vec<(u64, String, Value)>,
     writes: Vec<String>,
-    death: Option<Death>,
+    crash: Option<Crash>,
     /// Resources that do not exist.
     unknown: Vec<String>,
     /// Resources that the client has no permission for.
@@ -77,18 +77,18 @@ impl ApiServer {
     }
 
     /// Sets the write at which the client dies, or `None` if it must not die. Resets the count of writes.
-    pub(super) fn die(&self, death: Option<Death>) {
+    pub(super) fn crash_at(&self, crash: Option<Crash>) {
         let mut state = self.state();
         state.writes.clear();
-        state.death = death;
+        state.crash = crash;
     }
 
     /// Removes these resources from the API server, and restores all others.
-    pub(super) fn know_no(&self, resources: &[&str]) {
+    pub(super) fn remove_kinds(&self, resources: &[&str]) {
         self.state().unknown = resources.iter().map(ToString::to_string).collect();
     }
 
-    /// Denies the client all access to these resources.
+    /// Denies the client all access to these resources, or one method as in `POST secrets`.
     pub(super) fn forbid(&self, resources: &[&str]) {
         self.state().forbidden = resources.iter().map(ToString::to_string).collect();
     }
@@ -129,21 +129,21 @@ impl ApiServer {
         if target.query.get("watch").is_some_and(|watch| watch == "true") {
             return self.watch(&target);
         }
-        let death = {
+        let crash = {
             let mut state = self.state();
             if parts.method != Method::GET {
                 state.writes.push(format!("{} {}", parts.method, parts.uri.path()));
             }
-            state.death.filter(|_| parts.method != Method::GET).map(|death| (death, state.writes.len()))
+            state.crash.filter(|_| parts.method != Method::GET).map(|crash| (crash, state.writes.len()))
         };
-        if let Some((Death::Before(at), number)) = death
+        if let Some((Crash::Before(at), number)) = crash
             && number >= at
         {
             return std::future::pending().await;
         }
         let (code, object) = self.state().handle(&parts.method, &target, &body);
         self.grown.send_replace(());
-        if let Some((Death::After(at), number)) = death
+        if let Some((Crash::After(at), number)) = crash
             && number >= at
         {
             return std::future::pending().await;
@@ -247,7 +247,9 @@ impl State {
         if self.unknown.contains(&target.resource) {
             return failure(404, "NotFound");
         }
-        if self.forbidden.contains(&target.resource) {
+        if self.forbidden.contains(&target.resource)
+            || self.forbidden.contains(&format!("{method} {}", target.resource))
+        {
             return failure(403, "Forbidden");
         }
         let Some(name) = &target.name else {

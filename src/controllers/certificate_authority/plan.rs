@@ -1,33 +1,37 @@
-//! Decides which CA signs, which previous CAs are still trusted, and what to store for them. The CA's Secret is the
-//! source.
+//! Decides which CA signs, which previous CAs are still trusted, and what the revocation list contains. The CA's
+//! Secret is the source.
 //!
 //! The operator creates the Secret if it does not exist. It never replaces a CA that it cannot read, because losing the
 //! CA by mistake means losing every agent. A trusted CA stays trusted until it expires or an admin removes it from the
 //! bundle.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 
-use super::{
-    CERTIFICATE_KEY, PRIVATE_KEY,
+use crate::certificates::{
+    CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
     agent_name::is_plain,
     ca::{AuthorityError, CertificateAuthority},
     config_maps::{
-        BUNDLE_KEY, CA_NAME, CLUSTER_ANNOTATION, ISSUERS_ANNOTATION, TrustedAuthorities, read_keys, write_keys,
+        CA_NAME, CLUSTER_ANNOTATION, ISSUERS_ANNOTATION, PublishedRevocations, TrustedAuthorities, read_keys,
+        write_keys,
     },
     key::PrivateKey,
     pem::{MAX_CERTIFICATES, PemError, read_certificates, write_certificates},
-    tls_secret,
-    x509::CertificateFields,
+    revocation_list::{Revocation, Revocations},
+    secret_value, tls_secret,
+    x509::{CertificateFields, saturating_add},
 };
 
 /// Annotation by which an admin requests a new CA. Each new value requests one. The previous CA stays trusted.
 pub const ROTATE_ANNOTATION: &str = "opamp.dev/rotate";
 /// Annotation with the value of [`ROTATE_ANNOTATION`] that led to the last new CA.
 pub const ROTATED_ANNOTATION: &str = "opamp.dev/rotated";
+/// How often the revocation list is signed again, so that it does not expire if there is no leader for days.
+const LIST_RENEWAL_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// The CA cannot be used, and an admin must decide what to do. No variant contains a key.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -78,7 +82,6 @@ impl CaState {
         secret: Option<&Secret>,
         published: Option<&TrustedAuthorities>,
         cluster: Option<&str>,
-        namespace: &str,
         now: Timestamp,
     ) -> Result<Self, CaStateError> {
         let stored = StoredCertificateAuthority { secret, published };
@@ -94,11 +97,11 @@ impl CaState {
         };
         let trusted = stored.trusted_authorities(&authority, previous_authority.as_ref(), cluster, now)?;
         let (bundle, chain) = (write_certificates(&trusted.bundle), authority.chain());
-        let mut values = vec![(BUNDLE_KEY, bundle.as_str())];
+        let mut values = vec![(CA_KEY, bundle.as_str())];
         if let Some(key) = &new_key {
             values.extend([(CERTIFICATE_KEY, chain.as_str()), (PRIVATE_KEY, key.expose())]);
         }
-        let mut desired = tls_secret(secret, namespace, CA_NAME, &values);
+        let mut desired = tls_secret(secret.cloned(), CA_NAME, &values);
         let annotations = desired.annotations_mut();
         annotations.insert(CLUSTER_ANNOTATION.into(), trusted.cluster.clone());
         annotations.insert(ISSUERS_ANNOTATION.into(), write_keys(&trusted.issuers));
@@ -116,8 +119,7 @@ struct StoredCertificateAuthority<'a> {
 
 impl<'a> StoredCertificateAuthority<'a> {
     fn value(&self, key: &str) -> Option<&'a [u8]> {
-        let value = self.secret?.data.as_ref()?.get(key)?.0.as_slice();
-        Some(value).filter(|value| !value.iter().all(u8::is_ascii_whitespace))
+        secret_value(self.secret?, key)
     }
 
     fn annotation(&self, name: &str) -> Option<&'a str> {
@@ -137,8 +139,7 @@ impl<'a> StoredCertificateAuthority<'a> {
     /// is empty.
     fn active(&self) -> Result<Option<CertificateAuthority>, CaStateError> {
         let Some(certificates) = self.value(CERTIFICATE_KEY) else { return Ok(None) };
-        let key = self.value(PRIVATE_KEY).unwrap_or_default().to_vec();
-        let key = PrivateKey::from_pem(String::from_utf8(key).unwrap_or_default());
+        let key = PrivateKey::from_bytes(self.value(PRIVATE_KEY).unwrap_or_default());
         CertificateAuthority::load(certificates, &key).map(Some).map_err(CaStateError::Unusable)
     }
 
@@ -158,7 +159,7 @@ impl<'a> StoredCertificateAuthority<'a> {
         issuers.extend(self.published.iter().flat_map(|published| &published.issuers));
         let is_change = issuers.insert(active);
         issuers.extend(previous.map(|previous| previous.fields().key));
-        let own = self.value(BUNDLE_KEY).map(read_certificates).transpose().map_err(CaStateError::Bundle)?;
+        let own = self.value(CA_KEY).map(read_certificates).transpose().map_err(CaStateError::Bundle)?;
         let others = self.published.filter(|_| own.is_none() || is_change);
         let mut bundle = authority.certificates.clone();
         bundle.extend(previous.map(|previous| previous.certificate().clone()));
@@ -176,4 +177,27 @@ impl<'a> StoredCertificateAuthority<'a> {
         issuers.retain(|key| seen.values().any(|present| present == key));
         Ok(TrustedAuthorities { cluster, bundle, issuers })
     }
+}
+
+/// Returns the revocation list to publish, which is `last` if that is up to date. `missing` returns the entries that a
+/// list lacks.
+pub fn plan_revocation_list(
+    last: Option<PublishedRevocations>,
+    missing: impl FnOnce(&Revocations) -> Vec<Revocation>,
+    ca: &CertificateAuthority,
+    now: Timestamp,
+) -> Result<PublishedRevocations, AuthorityError> {
+    let mut revocations = last.as_ref().map(|last| last.revocations.clone()).unwrap_or_default();
+    revocations.remove_expired(now);
+    let (mut added, signed_by) = (missing(&revocations), ca.fields().key);
+    added.truncate(revocations.free_entries(now));
+    // The number must grow even if the last list was lost, so it is at least the number of seconds since 1970.
+    let number = last.as_ref().map_or(0, |last| last.number.saturating_add(1)).max(now.as_second().unsigned_abs());
+    let last = last.filter(|it| it.signed_by == signed_by && now < saturating_add(it.signed_at, LIST_RENEWAL_INTERVAL));
+    if let Some(last) = last.filter(|_| added.is_empty()) {
+        return Ok(last);
+    }
+    added.into_iter().for_each(|entry| revocations.revoke(entry));
+    let list = revocations.sign(ca, number, now)?;
+    Ok(PublishedRevocations { number, signed_at: now, signed_by, revocations, list })
 }

@@ -1,53 +1,55 @@
 //! Requests certificates from cert-manager, and checks its answers.
 //!
 //! Each request is a `CertificateRequest` of `cert-manager.io/v1` in the namespace of the fleet. Its name is derived
-//! from the Secret that it is for, so the operator finds the same object again in each round. Other software or users
-//! approve and sign it. The certificate must be for the requested key, and must say no more about its holder than the
-//! operator has requested ([`super::csr_policy`]). Even so, the operator does not trust the names in it. It accepts
+//! from the Secret that it is for, so each reconcile finds the same object. Other software or users approve and sign
+//! it. The certificate must be for the requested key, and must say no more about its holder than the operator has
+//! requested ([`crate::certificates::csr_policy`]). Even so, the operator does not trust the names in it. It accepts
 //! such a certificate only if it is identical to the one in the Secret.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::{
-    Api, Client, ResourceExt as _,
-    api::{DeleteParams, PostParams},
-    core::{ApiResource, DynamicObject, GroupVersionKind},
+    Api, ResourceExt as _,
+    api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind},
 };
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
-use super::{
-    agent_name::AgentName,
-    ca::Issued,
-    certificate_secret::{AGENT_LABEL, AgentCertificate},
-    csr::CertificateRequest,
-    csr_policy::{CsrPolicyViolation, check_certificate},
-    issuance_snapshot::{IssuePolicy, Issuer},
-    key::KeyId,
-    pem::{read_certificates, write_certificates},
-    unless_outdated,
-    x509::{CertificateFields, CertificateRole, saturating_add},
-};
+use super::observe::certificate_settings;
 use crate::{
-    api::FIELD_MANAGER,
-    kubernetes::{ApiRequests, RequestError},
+    api::enrollment::IssuerReference,
+    certificates::{
+        agent_name::AgentName,
+        ca::Issued,
+        certificate_secret::{AGENT_LABEL, AgentCertificate, Signer},
+        csr::CertificateRequest,
+        csr_policy::{CsrPolicyViolation, check_certificate},
+        key::KeyId,
+        pem::{read_certificates, write_certificates},
+        post_parameters, unless_outdated,
+        x509::{CertificateFields, CertificateRole, saturating_add},
+    },
+    controllers::certificate_context::{CertificateContext, SigningCa},
+    kubernetes::{ApiRequests, ObjectKey, RequestError},
 };
 
 /// The message for users if cert-manager is not installed.
-pub(super) const NOT_INSTALLED: &str =
+const NOT_INSTALLED: &str =
     "cert-manager is not installed: the API server does not have the kind CertificateRequest of cert-manager.io/v1";
 /// How the messages of cert-manager begin if a user must act: the issuer, or a Secret that it needs, is missing or not
 /// ready. Other messages are part of normal operation, and external issuers write their own.
 const USER_MUST_ACT: [&str; 2] = ["Referenced ", "Missing issuer type"];
 /// How long a request can be pending before users see any message of the issuer.
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(600);
+/// How often the controller counts the pending requests and checks whether cert-manager is installed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state of a request.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum IssuerResponse {
+enum IssuerResponse {
     /// The request is pending. Contains a message if a user must fix something.
     Pending(Option<String>),
     /// The certificate was issued.
@@ -56,71 +58,99 @@ pub(super) enum IssuerResponse {
     Refused(String),
 }
 
-/// Requests certificates from cert-manager.
+/// Requests certificates from cert-manager, and reports what users must fix.
 pub(super) struct CertManager<'a> {
-    pub(super) client: &'a Client,
-    pub(super) requests: &'a ApiRequests,
-}
-
-/// Returns what an agent waits for while an external issuer must sign: who must act, on which object, and how.
-pub fn waiting_message(certificate: &AgentCertificate, issuer: &Issuer) -> Option<String> {
-    let (name, namespace) = (request_name(certificate, issuer)?, &certificate.key.namespace);
-    Some(format!(
-        "waiting for cert-manager to sign the CertificateRequest {name}; if nothing approves it automatically, an \
-         approver must run: cmctl approve {name} --namespace {namespace}"
-    ))
+    pub context: &'a CertificateContext,
+    pub requests: &'a ApiRequests,
 }
 
 impl CertManager<'_> {
-    /// Returns whether cert-manager is installed, so that the API server has the kind `CertificateRequest`.
-    pub(super) async fn is_installed(&self) -> Result<bool, RequestError> {
-        let served = self.requests.send(self.client.list_api_group_resources("cert-manager.io/v1")).await;
-        Ok(unless_outdated(served)?.is_some_and(|list| list.resources.iter().any(|it| it.kind == "CertificateRequest")))
+    /// Updates the metric of pending requests, and drops the findings of fleets that have none. Also reports that
+    /// cert-manager is missing, so that users learn it before an agent needs a certificate. Never returns.
+    pub(super) async fn report_regularly(self) {
+        let mut is_missing = false;
+        loop {
+            let catalog = self.context.catalog.load();
+            let fleets =
+                catalog.fleets().filter(|it| certificate_settings(it).is_some_and(|it| it.issuer_ref.is_some()));
+            let fleets: Vec<_> = fleets.map(|fleet| ObjectKey::new(&fleet.namespace, &fleet.name)).collect();
+            // If the API server does not answer, the last result stays valid.
+            is_missing = !fleets.is_empty() && self.is_missing().await.unwrap_or(is_missing);
+            let pending: Vec<_> = self.context.certificates.all().into_iter().filter(|it| it.needs_answer()).collect();
+            self.context.metrics.pending.set(pending.len().try_into().unwrap_or(i64::MAX));
+            let waiting: BTreeSet<_> = pending.iter().map(|it| ObjectKey::new(&it.key.namespace, &it.fleet)).collect();
+            self.context.report(|findings| {
+                findings.fleets.retain(|it, why| fleets.contains(it) && waiting.contains(it) && why != NOT_INSTALLED);
+                findings.fleets.extend(fleets.into_iter().filter(|_| is_missing).map(|it| (it, NOT_INSTALLED.into())));
+            });
+            tokio::time::sleep(REPORT_INTERVAL).await;
+        }
     }
 
-    /// Requests a certificate with this agent name, or checks the state of the existing request.
-    pub(super) async fn request_certificate(
+    async fn is_missing(&self) -> Result<bool, RequestError> {
+        let served = self.requests.send(self.context.client.list_api_group_resources("cert-manager.io/v1")).await;
+        Ok(unless_outdated(served)?.is_none_or(|list| list.resources.iter().all(|it| it.kind != "CertificateRequest")))
+    }
+
+    /// Requests a certificate, or checks the existing request. Returns the patch that stores the answer, if there is one.
+    pub(super) async fn request(
         &self,
-        certificate: &AgentCertificate,
-        request: &CertificateRequest,
-        policy: &IssuePolicy,
-        name: &AgentName,
-        now: Timestamp,
-    ) -> Result<IssuerResponse, RequestError> {
-        // The operator's own CA signs without a request object.
-        let Some(object) = request_object(certificate, request, policy) else {
-            return Ok(IssuerResponse::Pending(None));
-        };
-        let api = self.api(&certificate.key.namespace);
-        let mut found = unless_outdated(self.requests.send(api.get_opt(&object.name_any())).await)?.flatten();
-        if found.is_none() {
-            let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
-            found = unless_outdated(self.requests.write(api.create(&parameters, &object)).await)?;
+        secret: &AgentCertificate,
+        csr: &CertificateRequest,
+        issuer: &IssuerReference,
+        duration: Duration,
+        ca: &SigningCa,
+    ) -> Option<Value> {
+        let (fleet, now) = (ObjectKey::new(&secret.key.namespace, &secret.fleet), Timestamp::now());
+        if self.context.findings.borrow().fleets.get(&fleet).is_some_and(|why| why == NOT_INSTALLED) {
+            return None;
         }
-        Ok(match found {
-            // Another client has created the object, or cert-manager is not installed any more. The next attempt or the
-            // next check will tell.
-            None => IssuerResponse::Pending(None),
-            Some(found) if found.data["spec"]["request"] != object.data["spec"]["request"] => IssuerResponse::Pending(
+        let object = request_object(secret, csr, issuer, duration);
+        let response = match unless_outdated(self.get_or_create(secret, &object).await).transpose()? {
+            Ok(found) if found.data["spec"]["request"] != object.data["spec"]["request"] => IssuerResponse::Pending(
                 Some(format!("CertificateRequest {} already exists with other content; delete it", found.name_any())),
             ),
-            Some(found) => read_response(&found, request.key().id(), name, now),
-        })
+            Ok(found) => read_response(&found, csr.key().id(), &secret.holder().agent_name(&ca.trusted.cluster), now),
+            Err(error) => IssuerResponse::Pending(Some(request_failure_message(&error))),
+        };
+        let patch = match response {
+            IssuerResponse::Issued(issued) => secret.issue_patch(&issued, Signer::External),
+            IssuerResponse::Refused(why) => secret.refusal_patch(&why, now),
+            // Without a message, the issuer may not have seen this request yet, so the fleet's finding stays.
+            IssuerResponse::Pending(why) => {
+                self.context.report(|findings| findings.fleets.extend(why.map(|why| (fleet, why))));
+                return None;
+            }
+        };
+        self.context.report(|findings| findings.fleets.remove(&fleet));
+        Some(patch)
+    }
+
+    async fn get_or_create(
+        &self,
+        owner: &AgentCertificate,
+        new: &DynamicObject,
+    ) -> Result<DynamicObject, RequestError> {
+        match self.requests.send(self.api(owner).get_opt(&new.name_any())).await? {
+            Some(found) => Ok(found),
+            None => self.requests.write(self.api(owner).create(&post_parameters(), new)).await,
+        }
     }
 
     /// Deletes the request after its answer was stored. Otherwise, each renewal would leave one behind.
-    pub(super) async fn delete_request(
-        &self,
-        certificate: &AgentCertificate,
-        issuer: &Issuer,
-    ) -> Result<(), RequestError> {
-        let Some(name) = request_name(certificate, issuer) else { return Ok(()) };
-        let api = self.api(&certificate.key.namespace);
-        unless_outdated(self.requests.write(api.delete(&name, &DeleteParams::default())).await).map(drop)
+    pub(super) async fn delete_request(&self, secret: &AgentCertificate, issuer: &IssuerReference) {
+        let (api, name) = (self.api(secret), secret.request_name(issuer));
+        if let Err(error) = unless_outdated(self.requests.write(api.delete(&name, &DeleteParams::default())).await) {
+            tracing::warn!(
+                namespace = secret.key.namespace,
+                %error,
+                "cannot delete an answered CertificateRequest; apply the Role of config/rbac/cert-manager.yaml"
+            );
+        }
     }
 
-    fn api(&self, namespace: &str) -> Api<DynamicObject> {
-        Api::namespaced_with(self.client.clone(), namespace, &request_kind())
+    fn api(&self, secret: &AgentCertificate) -> Api<DynamicObject> {
+        Api::namespaced_with(self.context.client.clone(), &secret.key.namespace, &request_kind())
     }
 }
 
@@ -128,39 +158,24 @@ fn request_kind() -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk("cert-manager.io", "v1", "CertificateRequest"))
 }
 
-/// Returns the name of the `CertificateRequest` for this issuer, or `None` for the operator's own CA.
-///
-/// The name changes with each renewal and after a refusal, because an object that was refused once stays refused.
-fn request_name(certificate: &AgentCertificate, issuer: &Issuer) -> Option<String> {
-    let Issuer::CertManager { name, kind, group } = issuer else { return None };
-    let AgentCertificate { key, object_uid, attempt, .. } = certificate;
-    let previous = certificate.issued.as_ref().map(|bundle| bundle.certificate.serial.to_string()).unwrap_or_default();
-    let subject = format!("{key}/{object_uid}/{previous}/{attempt}/{kind}.{group}/{name}");
-    Some(format!("opamp-cert-{}", KeyId(Sha256::digest(subject).into()).short()))
-}
-
 fn request_object(
-    certificate: &AgentCertificate,
-    request: &CertificateRequest,
-    policy: &IssuePolicy,
-) -> Option<DynamicObject> {
-    let Issuer::CertManager { name, kind, group } = &policy.issuer else { return None };
-    let object_name = request_name(certificate, &policy.issuer)?;
-    let mut object = DynamicObject::new(&object_name, &request_kind()).within(&certificate.key.namespace);
-    object.labels_mut().insert(AGENT_LABEL.into(), certificate.agent.to_string());
+    secret: &AgentCertificate,
+    csr: &CertificateRequest,
+    issuer: &IssuerReference,
+    duration: Duration,
+) -> DynamicObject {
+    let mut object = DynamicObject::new(&secret.request_name(issuer), &request_kind());
+    object.labels_mut().insert(AGENT_LABEL.into(), secret.agent.to_string());
     // Kubernetes deletes the object together with its Secret.
-    object.metadata.owner_references = serde_json::from_value(json!([{
-        "apiVersion": "v1", "kind": "Secret", "name": certificate.key.name, "uid": certificate.object_uid,
-    }]))
-    .ok();
-    object.data = json!({"spec": {
-        "request": STANDARD.encode(request.pem()),
-        "issuerRef": {"name": name, "kind": kind, "group": group},
-        "duration": format!("{}s", policy.validity.duration.as_secs().max(1)),
+    let [api_version, kind, name, uid] = ["v1", "Secret", &secret.key.name, &secret.object_uid].map(String::from);
+    object.owner_references_mut().push(OwnerReference { api_version, kind, name, uid, ..OwnerReference::default() });
+    object.data(json!({"spec": {
+        "request": STANDARD.encode(csr.pem()),
+        "issuerRef": issuer,
+        "duration": format!("{}s", duration.as_secs()),
         "isCA": false,
         "usages": ["digital signature", "client auth"],
-    }});
-    Some(object)
+    }}))
 }
 
 /// Reads the status of a `CertificateRequest`.
@@ -200,7 +215,7 @@ fn read_certificate(status: &Value, key: KeyId, name: &AgentName, now: Timestamp
 }
 
 /// Returns the message for users if cert-manager could not be asked.
-pub(super) fn request_failure_message(error: &RequestError) -> String {
+fn request_failure_message(error: &RequestError) -> String {
     let failure = format!("cannot request a certificate from cert-manager: {error}");
     if let RequestError::Refused(_) = error {
         format!("{failure}; check that the operator has the Role of config/rbac/cert-manager.yaml in this namespace")

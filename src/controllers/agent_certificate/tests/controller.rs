@@ -1,6 +1,6 @@
 //! Tests the certificate controller against an API server in memory, and kills it at each of its writes.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
 use opamp::InstanceUid;
@@ -12,22 +12,22 @@ use tokio::{
 };
 
 use super::{
-    api_server::{ApiServer, Death},
+    Eligibility, Member, Resources, agent_key,
+    api_server::{ApiServer, Crash},
     certificate_secret::{holder, request},
-    cluster::POLICY,
-    uid,
+    member, resources_of, uid,
 };
 use crate::{
     certificates::{
         certificate_cache::CertificateCache,
-        certificate_secret::{AgentCertificate, CertificateHolder, IssuedCertificateBundle},
-        controller::{CertificateController, CertificateControllerSettings, Findings},
+        certificate_secret::{AgentCertificate, CertificateHolder, IssuedCertificateBundle, KeyOrigin},
         csr_submission::{CertificateRequestSubmission, CertificateRequestSubmitter, SubmitRequestError},
         issuance_policy::Validity,
-        issuance_snapshot::{CertificateEligibility, Finalizer, IssuanceSnapshot, KeyGenerator, Member},
-        metrics::CertificateMetrics,
-        profile::server_names,
         trust_store::TrustStore,
+    },
+    controllers::{
+        agent_certificate, certificate_authority,
+        certificate_context::{CertificateContext, Findings},
     },
     kubernetes::{ObjectKey, Scope},
 };
@@ -36,7 +36,7 @@ pub(super) struct Bench {
     server: ApiServer,
     pub(super) certificates: CertificateCache,
     pub(super) trust: TrustStore,
-    snapshot: watch::Sender<Option<Arc<IssuanceSnapshot>>>,
+    context: Arc<CertificateContext>,
     pub(super) findings: watch::Receiver<Findings>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -49,28 +49,27 @@ impl Drop for Bench {
 
 impl Bench {
     /// Starts a replica that is the leader.
-    pub(super) fn start(server: &ApiServer, snapshot: &IssuanceSnapshot) -> Self {
-        Self::succeed(server, snapshot, TrustStore::new())
+    pub(super) fn start(server: &ApiServer, resources: &Resources) -> Self {
+        Self::with_trust(server, resources, TrustStore::new())
     }
 
     /// Starts a replica that has filled its trust store before it became the leader.
-    fn succeed(server: &ApiServer, snapshot: &IssuanceSnapshot, trust: TrustStore) -> Self {
-        let certificates = CertificateCache::new(&Scope::All);
-        let sender = watch::Sender::new(Some(Arc::new(snapshot.clone())));
-        let settings = CertificateControllerSettings {
-            namespace: "opamp-system".into(),
-            cluster: None,
-            server_names: Some(server_names(&[], "opamp-system")),
-        };
-        let (client, metrics) = (server.client(), CertificateMetrics::default());
-        let controller = CertificateController::new(client, certificates.clone(), trust.clone(), settings, metrics);
-        let findings = controller.findings();
+    fn with_trust(server: &ApiServer, resources: &Resources, trust: TrustStore) -> Self {
+        let context =
+            Arc::new(CertificateContext { trust: trust.clone(), ..CertificateContext::empty(server.client()) });
+        let (certificates, findings, leader) =
+            (context.certificates.clone(), context.findings.subscribe(), Arc::clone(&context));
         let tasks = vec![
+            tokio::spawn(context.agents.clone().run(server.client().into(), Scope::All)),
             tokio::spawn(certificates.clone().run(server.client().into(), Scope::All)),
             tokio::spawn(trust.clone().run(server.client().into(), "opamp-system".into())),
-            tokio::spawn(controller.run(server.client().into(), sender.subscribe())),
+            tokio::spawn(async move {
+                tokio::join!(certificate_authority::run(&leader), agent_certificate::run(&leader));
+            }),
         ];
-        Self { server: server.clone(), certificates, trust, snapshot: sender, findings, tasks }
+        let bench = Self { server: server.clone(), certificates, trust, context, findings, tasks };
+        bench.set(resources);
+        bench
     }
 
     pub(super) async fn until(&self, what: &str, is_so: impl Fn(&Self) -> bool) {
@@ -87,49 +86,21 @@ impl Bench {
         self.certificates.certificate_to_offer(&uid(number), "telemetry", "edge", &trust, Timestamp::now())
     }
 
-    /// Replaces the known agents and fleets.
-    pub(super) fn call(&self, snapshot: &IssuanceSnapshot) {
-        self.snapshot.send_replace(Some(Arc::new(snapshot.clone())));
+    /// Writes these Agents, and replaces the fleets.
+    pub(super) fn set(&self, resources: &Resources) {
+        resources.members.iter().for_each(|(key, member)| self.server.put("agents", &member.object(&key.namespace)));
+        self.context.catalog.publish(resources.fleets.clone());
     }
 
-    pub(super) fn given(&self, agent: &InstanceUid) -> usize {
+    pub(super) fn issued(&self, agent: &InstanceUid) -> usize {
         self.certificates.of_agent(agent).iter().filter(|it| it.issued.is_some()).count()
     }
-}
-
-pub(super) fn member(number: u8, standing: CertificateEligibility, key_wish: KeyGenerator) -> (ObjectKey, Member) {
-    let (agent, finalizer) = (uid(number), Finalizer::Absent);
-    let member = Member {
-        agent,
-        fleet: Some("edge".into()),
-        eligibility: standing,
-        key_generator: key_wish,
-        current_serial: None,
-        current_not_after: None,
-        in_use_since: None,
-        finalizer,
-    };
-    (IssuanceSnapshot::agent_key("telemetry", &agent), member)
-}
-
-pub(super) fn snapshot_of(members: impl IntoIterator<Item = (ObjectKey, Member)>) -> IssuanceSnapshot {
-    IssuanceSnapshot {
-        members: members.into_iter().collect(),
-        fleets: BTreeMap::from([(ObjectKey::new("telemetry", "edge"), POLICY)]),
-        deleted_revoked_agents: BTreeMap::new(),
-        operator_namespace: "opamp-system".into(),
-    }
-}
-
-fn agent_object(number: u8) -> serde_json::Value {
-    json!({"apiVersion": "opamp.dev/v1alpha1", "kind": "Agent",
-        "metadata": {"namespace": "telemetry", "name": uid(number).to_string()}})
 }
 
 #[tokio::test(start_paused = true)]
 async fn first_start_creates_all_ca_objects_and_second_start_writes_nothing() {
     let server = ApiServer::new();
-    let bench = Bench::start(&server, &snapshot_of([]));
+    let bench = Bench::start(&server, &resources_of([]));
     bench.until("all is there", |bench| bench.trust.snapshot().revocations().is_some()).await;
     assert_eq!(
         server.writes(),
@@ -141,8 +112,8 @@ async fn first_start_creates_all_ca_objects_and_second_start_writes_nothing() {
         ]
     );
     drop(bench);
-    server.die(None);
-    let _bench = Bench::start(&server, &snapshot_of([]));
+    server.crash_at(None);
+    let _bench = Bench::start(&server, &resources_of([]));
     sleep(Duration::from_secs(60)).await;
     assert_eq!(server.writes(), [""; 0]);
 }
@@ -150,12 +121,12 @@ async fn first_start_creates_all_ca_objects_and_second_start_writes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn submitted_csr_gets_a_trusted_certificate() {
     let server = ApiServer::new();
-    let bench = Bench::start(&server, &snapshot_of([member(1, CertificateEligibility::Admitted, KeyGenerator::Agent)]));
+    let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Agent)]));
     let requests = CertificateRequestSubmitter::new(server.client(), bench.certificates.clone(), bench.trust.clone());
     let (holder, request) = (holder(1), request(1));
     let asked = requests.submit(&holder, &request, Validity::default(), Timestamp::now());
     assert_eq!(asked.await, Ok(CertificateRequestSubmission::Pending));
-    bench.until("it is answered", |bench| bench.given(&uid(1)) == 1).await;
+    bench.until("it is answered", |bench| bench.issued(&uid(1)) == 1).await;
     bench.until("the CA is known", |bench| bench.trust.snapshot().cluster().is_some()).await;
     let (found, given) = bench.offered(1).unwrap();
     assert!(found.private_key.is_none());
@@ -163,14 +134,14 @@ async fn submitted_csr_gets_a_trusted_certificate() {
     let known = bench.trust.snapshot().identify(&certificate, Timestamp::now()).unwrap();
     assert_eq!(known.identity.issued_to(), Some(uid(1)));
     assert_eq!(bench.certificates.find_holder(&certificate).unwrap().0, found);
-    let again = requests.submit(&holder, &request, POLICY.validity, Timestamp::now());
+    let again = requests.submit(&holder, &request, Validity::default(), Timestamp::now());
     assert_eq!(again.await, Ok(CertificateRequestSubmission::Issued(found)), "the same again changes nothing");
 }
 
 #[tokio::test(start_paused = true)]
 async fn key_limit_per_agent_ignores_secrets_in_other_namespaces() {
     let server = ApiServer::new();
-    let bench = Bench::start(&server, &snapshot_of([]));
+    let bench = Bench::start(&server, &resources_of([]));
     for _ in 0..4 {
         let elsewhere = CertificateHolder { namespace: "bank".into(), ..holder(1) };
         server.put("secrets", &serde_json::to_value(elsewhere.request_secret(&request(1))).unwrap());
@@ -202,28 +173,21 @@ async fn rejected_csr_write_is_reported_with_only_the_http_status() {
 #[tokio::test(start_paused = true)]
 async fn revocation_is_published_within_1_second_and_restored_after_deletion() {
     let server = ApiServer::new();
-    server.put("agents", &agent_object(1));
-    let bench =
-        Bench::start(&server, &snapshot_of([member(1, CertificateEligibility::Admitted, KeyGenerator::Operator)]));
-    bench.until("it has one", |bench| bench.given(&uid(1)) == 1).await;
+    let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
+    bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
     let held = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().clone();
     let start = Instant::now();
-    bench.snapshot.send_replace(Some(Arc::new(snapshot_of([member(
-        1,
-        CertificateEligibility::Revoked,
-        KeyGenerator::Operator,
-    )]))));
+    bench.set(&resources_of([member(1, Eligibility::Revoked, KeyOrigin::Operator)]));
     let is_revoked = |bench: &Bench| bench.trust.snapshot().is_revoked(&held.issuer, &held.serial);
     bench.until("it is revoked", is_revoked).await;
     assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
     let finalizers =
         || server.get("agents", "telemetry", &uid(1).to_string()).unwrap()["metadata"]["finalizers"].clone();
-    assert_eq!(finalizers(), json!(["opamp.dev/revocation"]));
-    let (place, mut known) = member(1, CertificateEligibility::Revoked, KeyGenerator::Operator);
-    known.finalizer = Finalizer::Present;
-    bench.snapshot.send_replace(Some(Arc::new(snapshot_of([(place, known)]))));
     bench.until("its Secret is gone", |bench| bench.certificates.of_agent(&uid(1)).is_empty()).await;
     bench.until("it may vanish", |_| finalizers() == json!([])).await;
+    let writes = server.writes();
+    let methods: Vec<_> = writes[5..].iter().filter_map(|write| write.split(' ').next()).collect();
+    assert_eq!(methods, ["PATCH", "PUT", "DELETE", "PATCH"], "finalizer, list, Secret, finalizer");
     server.delete("configmaps", "opamp-system", "opamp-crl");
     bench
         .until("the list is back", |bench| bench.server.get("configmaps", "opamp-system", "opamp-crl").is_some())
@@ -234,28 +198,25 @@ async fn revocation_is_published_within_1_second_and_restored_after_deletion() {
 #[tokio::test(start_paused = true)]
 async fn failed_finalizer_write_does_not_block_other_agents() {
     let server = ApiServer::new();
-    let bench =
-        Bench::start(&server, &snapshot_of([member(1, CertificateEligibility::Admitted, KeyGenerator::Operator)]));
-    bench.until("it has one", |bench| bench.given(&uid(1)) == 1).await;
+    let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
+    bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
     let held = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().clone();
     server.forbid(&["agents"]);
-    let members = [
-        member(1, CertificateEligibility::Revoked, KeyGenerator::Operator),
-        member(2, CertificateEligibility::Admitted, KeyGenerator::Operator),
-    ];
-    bench.snapshot.send_replace(Some(Arc::new(snapshot_of(members))));
+    let members =
+        [member(1, Eligibility::Revoked, KeyOrigin::Operator), member(2, Eligibility::Admitted, KeyOrigin::Operator)];
+    bench.set(&resources_of(members));
     bench.until("it is revoked", |bench| bench.trust.snapshot().is_revoked(&held.issuer, &held.serial)).await;
-    bench.until("another is served", |bench| bench.given(&uid(2)) == 1).await;
+    bench.until("another is served", |bench| bench.issued(&uid(2)) == 1).await;
 }
 
 /// Returns `count` agents in this namespace, each changed by `change`.
-fn crowd(namespace: &str, count: u16, change: impl Fn(&mut Member)) -> Vec<(ObjectKey, Member)> {
+fn many_agents(namespace: &str, count: u16, change: impl Fn(&mut Member)) -> Vec<(ObjectKey, Member)> {
     let agents = (0..count).map(|number| {
         let agent = InstanceUid::from_wire(&[&[7; 14][..], &number.to_be_bytes()].concat()).unwrap();
-        let (_, mut member) = member(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+        let (_, mut member) = member(1, Eligibility::Admitted, KeyOrigin::Operator);
         member.agent = agent;
         change(&mut member);
-        (IssuanceSnapshot::agent_key(namespace, &agent), member)
+        (agent_key(namespace, &agent), member)
     });
     agents.collect()
 }
@@ -263,14 +224,14 @@ fn crowd(namespace: &str, count: u16, change: impl Fn(&mut Member)) -> Vec<(Obje
 #[tokio::test(start_paused = true)]
 async fn large_fleet_does_not_delay_certificates_of_other_fleets() {
     let server = ApiServer::new();
-    let mut snapshot = snapshot_of(crowd("alpha", 1_000, |_| ()).into_iter().chain([member(
+    let mut resources = resources_of(many_agents("alpha", 1_000, |_| ()).into_iter().chain([member(
         1,
-        CertificateEligibility::Admitted,
-        KeyGenerator::Operator,
+        Eligibility::Admitted,
+        KeyOrigin::Operator,
     )]));
-    snapshot.fleets.insert(ObjectKey::new("alpha", "edge"), POLICY);
-    let bench = Bench::start(&server, &snapshot);
-    bench.until("the last has its certificate", |bench| bench.given(&uid(1)) == 1).await;
+    resources.add_fleet("alpha", "edge");
+    let bench = Bench::start(&server, &resources);
+    bench.until("the last has its certificate", |bench| bench.issued(&uid(1)) == 1).await;
     let before = bench.certificates.all().len();
     assert!(before <= 41, "{before} before it");
 }
@@ -278,29 +239,23 @@ async fn large_fleet_does_not_delay_certificates_of_other_fleets() {
 #[tokio::test(start_paused = true)]
 async fn revocation_does_not_wait_for_1000_pending_writes() {
     let server = ApiServer::new();
-    server.put("agents", &agent_object(1));
     let denied = || {
-        crowd("telemetry", 1_000, |member| {
-            (member.eligibility, member.key_generator) = (CertificateEligibility::Denied, KeyGenerator::Agent);
+        many_agents("telemetry", 1_000, |member| {
+            (member.eligibility, member.key_origin) = (Eligibility::Denied, KeyOrigin::Agent);
         })
     };
-    let bench =
-        Bench::start(&server, &snapshot_of([member(1, CertificateEligibility::Admitted, KeyGenerator::Operator)]));
-    bench.until("it has one", |bench| bench.given(&uid(1)) == 1).await;
+    let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
+    bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
     for (_, member) in denied() {
         let secret = CertificateHolder { agent: member.agent, ..holder(1) }.request_secret(&request(1));
         server.put("secrets", &serde_json::to_value(secret).unwrap());
     }
     bench.until("all have asked", |bench| bench.certificates.all().len() == 1_001).await;
-    bench.snapshot.send_replace(Some(Arc::new(snapshot_of(denied().into_iter().chain([member(
-        1,
-        CertificateEligibility::Admitted,
-        KeyGenerator::Agent,
-    )])))));
+    bench.set(&resources_of(denied().into_iter().chain([member(1, Eligibility::Admitted, KeyOrigin::Agent)])));
     sleep(Duration::from_secs(1)).await;
     let held = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().clone();
-    let revoked = member(1, CertificateEligibility::Revoked, KeyGenerator::Agent);
-    bench.snapshot.send_replace(Some(Arc::new(snapshot_of(denied().into_iter().chain([revoked])))));
+    let revoked = member(1, Eligibility::Revoked, KeyOrigin::Agent);
+    bench.set(&resources_of(denied().into_iter().chain([revoked])));
     let start = Instant::now();
     bench.until("it is revoked", |bench| bench.trust.snapshot().is_revoked(&held.issuer, &held.serial)).await;
     assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
@@ -311,44 +266,32 @@ async fn revocation_does_not_wait_for_1000_pending_writes() {
 #[tokio::test(start_paused = true)]
 async fn invalid_ca_secret_is_reported_and_not_changed() {
     let server = ApiServer::new();
-    drop(Bench::start(&server, &snapshot_of([])));
+    drop(Bench::start(&server, &resources_of([])));
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls",
         "metadata": {"namespace": "opamp-system", "name": "opamp-ca"}, "data": {"tls.crt": "Y2FuYXJ5", "tls.key": ""}});
     server.put("secrets", &secret);
-    let certificates = CertificateCache::new(&Scope::All);
-    let settings =
-        CertificateControllerSettings { namespace: "opamp-system".into(), cluster: None, server_names: None };
-    let controller = CertificateController::new(
-        server.client(),
-        certificates,
-        TrustStore::new(),
-        settings,
-        CertificateMetrics::default(),
-    );
-    let mut findings = controller.findings();
-    let (_sender, receiver) = watch::channel(None);
-    let task = tokio::spawn(controller.run(server.client().into(), receiver));
+    let bench = Bench::start(&server, &resources_of([]));
+    let mut findings = bench.findings.clone();
     findings.changed().await.unwrap();
     let told = findings.borrow().authority.clone().unwrap();
     assert!(told.contains("Secret opamp-ca") && told.contains("backup"), "{told}");
     assert_eq!(server.get("secrets", "opamp-system", "opamp-ca").unwrap()["data"], secret["data"]);
-    task.abort();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refused_write_of_the_ca_is_reported_and_retried_after_a_minute() {
     let server = ApiServer::new();
-    let bench = Bench::start(&server, &snapshot_of([]));
+    let bench = Bench::start(&server, &resources_of([]));
     bench.until("all is there", |bench| bench.trust.snapshot().revocations().is_some()).await;
-    server.forbid(&["secrets"]);
+    server.forbid(&["POST secrets"]);
     server.delete("secrets", "opamp-system", "opamp-ca");
     let finding = |bench: &Bench| bench.findings.borrow().authority.clone();
     bench.until("it is reported", |bench| finding(bench).is_some()).await;
-    let expected = "cannot write opamp-ca: the API server rejected the request: 403 Forbidden";
+    let expected = "cannot update opamp-ca: the API server rejected the request: 403 Forbidden";
     assert_eq!(finding(&bench).as_deref(), Some(expected));
     let writes = server.writes().len();
     sleep(Duration::from_secs(59)).await;
-    // Events of the watches cause further rounds.
+    // Events of the watches cause further reconciles.
     assert!(server.writes().len() < writes + 5, "not every second");
     server.forbid(&[]);
     bench.until("it is written", |bench| finding(bench).is_none()).await;
@@ -357,13 +300,13 @@ async fn a_refused_write_of_the_ca_is_reported_and_retried_after_a_minute() {
 #[tokio::test(start_paused = true)]
 async fn next_leader_recovers_after_a_crash_at_any_certificate_write() {
     let members = || {
-        let denied = member(4, CertificateEligibility::Denied, KeyGenerator::Agent);
-        let own = member(1, CertificateEligibility::Admitted, KeyGenerator::Agent);
-        let operators = [2, 3].map(|number| member(number, CertificateEligibility::Admitted, KeyGenerator::Operator));
-        snapshot_of(operators.into_iter().chain([own, denied]))
+        let denied = member(4, Eligibility::Denied, KeyOrigin::Agent);
+        let own = member(1, Eligibility::Admitted, KeyOrigin::Agent);
+        let operators = [2, 3].map(|number| member(number, Eligibility::Admitted, KeyOrigin::Operator));
+        resources_of(operators.into_iter().chain([own, denied]))
     };
     for number in 1..=9 {
-        for death in [Death::Before(number), Death::After(number)] {
+        for crash in [Crash::Before(number), Crash::After(number)] {
             let server = ApiServer::new();
             let name = |number: u8| {
                 let secret = serde_json::to_value(holder(number).request_secret(&request(number))).unwrap();
@@ -371,26 +314,26 @@ async fn next_leader_recovers_after_a_crash_at_any_certificate_write() {
                 secret["metadata"]["name"].as_str().unwrap().to_owned()
             };
             let (asked, refused) = (name(1), name(4));
-            server.die(Some(death));
+            server.crash_at(Some(crash));
             let killed = Bench::start(&server, &members());
             sleep(Duration::from_secs(3)).await;
             drop(killed);
-            server.die(None);
+            server.crash_at(None);
             let bench = Bench::start(&server, &members());
             bench
                 .until("all have theirs", |bench| {
-                    let given = [1, 2, 3].iter().all(|number| bench.given(&uid(*number)) == 1);
+                    let given = [1, 2, 3].iter().all(|number| bench.issued(&uid(*number)) == 1);
                     given && bench.certificates.of_agent(&uid(4)).iter().all(|it| it.refusal.is_some())
                 })
                 .await;
             sleep(Duration::from_secs(1_000)).await;
-            assert_eq!(server.list("secrets").len(), 6, "{death:?}: CA, server, four of agents");
+            assert_eq!(server.list("secrets").len(), 6, "{crash:?}: CA, server, four of agents");
             let agent_born = ObjectKey::new("telemetry", &asked);
-            assert!(bench.certificates.get(&agent_born).is_some_and(|it| it.issued.is_some()), "{death:?}");
-            assert!(bench.certificates.get(&ObjectKey::new("telemetry", &refused)).is_some(), "{death:?}");
-            let snapshot = bench.trust.snapshot();
+            assert!(bench.certificates.get(&agent_born).is_some_and(|it| it.issued.is_some()), "{crash:?}");
+            assert!(bench.certificates.get(&ObjectKey::new("telemetry", &refused)).is_some(), "{crash:?}");
+            let trust = bench.trust.snapshot();
             for certificate in bench.certificates.all().iter().filter_map(|it| it.issued.clone()) {
-                assert!(snapshot.trusts(&certificate.certificate.issuer), "{death:?}: one CA in the end");
+                assert!(trust.trusts(&certificate.certificate.issuer), "{crash:?}: one CA in the end");
             }
         }
     }
@@ -399,9 +342,8 @@ async fn next_leader_recovers_after_a_crash_at_any_certificate_write() {
 #[tokio::test(start_paused = true)]
 async fn running_controller_keeps_the_ca_trusted_after_its_objects_are_deleted() {
     let server = ApiServer::new();
-    let bench =
-        Bench::start(&server, &snapshot_of([member(1, CertificateEligibility::Admitted, KeyGenerator::Operator)]));
-    bench.until("it has one", |bench| bench.given(&uid(1)) == 1).await;
+    let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
+    bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
     let former = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().issuer;
     for resource in ["configmaps", "secrets"] {
         server.delete(resource, "opamp-system", "opamp-ca");
@@ -416,12 +358,10 @@ async fn running_controller_keeps_the_ca_trusted_after_its_objects_are_deleted()
 #[tokio::test(start_paused = true)]
 async fn next_leader_restores_deleted_revocations_and_trust_in_the_previous_ca() {
     let server = ApiServer::new();
-    server.put("agents", &agent_object(1));
-    let bench =
-        Bench::start(&server, &snapshot_of([member(1, CertificateEligibility::Admitted, KeyGenerator::Operator)]));
-    bench.until("it has one", |bench| bench.given(&uid(1)) == 1).await;
+    let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
+    bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
     let held = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().clone();
-    bench.call(&snapshot_of([member(1, CertificateEligibility::Revoked, KeyGenerator::Operator)]));
+    bench.set(&resources_of([member(1, Eligibility::Revoked, KeyOrigin::Operator)]));
     let is_revoked = |trust: &TrustStore| trust.snapshot().is_revoked(&held.issuer, &held.serial);
     bench.until("it is revoked", |bench| is_revoked(&bench.trust)).await;
     bench.until("its Secret is gone", |bench| bench.certificates.of_agent(&uid(1)).is_empty()).await;
@@ -430,7 +370,8 @@ async fn next_leader_restores_deleted_revocations_and_trust_in_the_previous_ca()
     for (resource, name) in [("configmaps", "opamp-crl"), ("configmaps", "opamp-ca"), ("secrets", "opamp-ca")] {
         server.delete(resource, "opamp-system", name);
     }
-    let bench = Bench::succeed(&server, &snapshot_of([]), trust);
+    server.delete("agents", "telemetry", &uid(1).to_string());
+    let bench = Bench::with_trust(&server, &resources_of([]), trust);
     let is_there = |_: &Bench| server.get("configmaps", "opamp-system", "opamp-crl").is_some();
     bench.until("the list is back", is_there).await;
     sleep(Duration::from_secs(5)).await;
@@ -440,41 +381,74 @@ async fn next_leader_restores_deleted_revocations_and_trust_in_the_previous_ca()
 
 #[tokio::test(start_paused = true)]
 async fn interrupted_ca_rotation_creates_one_new_ca_and_trusts_both() {
-    let members = || snapshot_of([member(1, CertificateEligibility::Admitted, KeyGenerator::Operator)]);
-    let cases = (1..=4).flat_map(|number| [Death::Before(number), Death::After(number)]);
-    for death in cases {
+    let members = || resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]);
+    let cases = (1..=4).flat_map(|number| [Crash::Before(number), Crash::After(number)]);
+    for crash in cases {
         let server = ApiServer::new();
         let bench = Bench::start(&server, &members());
-        bench.until("it has one", |bench| bench.given(&uid(1)) == 1).await;
+        bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
         let former = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().issuer;
         drop(bench);
         let mut secret = server.get("secrets", "opamp-system", "opamp-ca").unwrap();
         secret["metadata"]["annotations"]["opamp.dev/rotate"] = json!("2026-11-29");
         server.put("secrets", &secret);
-        server.die(Some(death));
+        server.crash_at(Some(crash));
         let killed = Bench::start(&server, &members());
         sleep(Duration::from_secs(3)).await;
         drop(killed);
-        server.die(None);
+        server.crash_at(None);
         let bench = Bench::start(&server, &members());
         let signs = |bench: &Bench| bench.trust.snapshot().revocations().map(|list| list.signed_by);
         bench.until("another signs", |bench| signs(bench).is_some_and(|signer| signer != former)).await;
         let trust = bench.trust.snapshot();
-        assert!(trust.trusts(&former) && signs(&bench).is_some_and(|signer| trust.trusts(&signer)), "{death:?}");
+        assert!(trust.trusts(&former) && signs(&bench).is_some_and(|signer| trust.trusts(&signer)), "{crash:?}");
         let bundle = crate::certificates::pem::read_certificates(trust.bundle().unwrap().as_bytes()).unwrap();
-        assert_eq!(bundle.len(), 2, "{death:?}: one for one wish");
-        assert_eq!(bench.given(&uid(1)), 1, "{death:?}");
-        assert!(bench.offered(1).is_some(), "{death:?}");
+        assert_eq!(bundle.len(), 2, "{crash:?}: one for one wish");
+        assert_eq!(bench.issued(&uid(1)), 1, "{crash:?}");
+        assert!(bench.offered(1).is_some(), "{crash:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn issues_2000_certificates_within_the_write_rate_limit() {
     let server = ApiServer::new();
-    let bench = Bench::start(&server, &snapshot_of(crowd("telemetry", 2_000, |_| ())));
+    let bench = Bench::start(&server, &resources_of(many_agents("telemetry", 2_000, |_| ())));
     let start = Instant::now();
     bench.until("all have theirs", |bench| bench.certificates.all().len() == 2_000).await;
     let took = start.elapsed().as_secs_f64();
     assert!((95.0..120.0).contains(&took), "20 at once and 20 a second: {took}");
     assert_eq!(server.writes().len(), 2_000 + 4, "one write each");
+}
+
+#[tokio::test(start_paused = true)]
+async fn simultaneous_revocations_share_one_write_of_the_list() {
+    let server = ApiServer::new();
+    let bench = Bench::start(&server, &resources_of(many_agents("telemetry", 200, |_| ())));
+    bench.until("all have a certificate", |bench| bench.certificates.all().len() == 200).await;
+    bench.set(&resources_of(many_agents("telemetry", 200, |member| member.eligibility = Eligibility::Revoked)));
+    bench.until("the Secrets are deleted", |bench| bench.certificates.all().is_empty()).await;
+    assert_eq!(bench.trust.snapshot().revocations().unwrap().revocations.count(), 200);
+    assert_eq!(server.writes().iter().filter(|write| write.starts_with("PUT")).count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_is_denied_while_it_waits_for_its_turn_gets_no_certificate() {
+    let server = ApiServer::new();
+    let bench = Bench::start(&server, &resources_of(many_agents("telemetry", 100, |_| ())));
+    for eligibility in [Eligibility::Admitted, Eligibility::Denied] {
+        sleep(Duration::from_secs(1)).await;
+        bench.set(&resources_of([member(1, eligibility, KeyOrigin::Operator)]));
+    }
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!((bench.certificates.all().len(), bench.issued(&uid(1))), (100, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn agents_get_certificates_as_soon_as_their_fleet_issues_them() {
+    let server = ApiServer::new();
+    let agent = member(1, Eligibility::Admitted, KeyOrigin::Operator);
+    let bench = Bench::start(&server, &Resources { fleets: Vec::new(), ..resources_of([agent]) });
+    sleep(Duration::from_secs(10)).await;
+    bench.set(&resources_of([]));
+    bench.until("the agent has a certificate", |bench| bench.issued(&uid(1)) == 1).await;
 }

@@ -1,10 +1,8 @@
 //! Tests that the plans of the leader lead to the right certificates and revocations.
 
-use super::{cluster::World, uid};
+use super::{super::plan::CertificateStep, Eligibility, agent_key, certificate_secret::patched, cluster::World, uid};
 use crate::certificates::{
     certificate_secret::KeyOrigin,
-    issuance_snapshot::{CertificateEligibility, Finalizer, IssuanceSnapshot, KeyGenerator},
-    plan::CertificateStep,
     revocation_list::{HolderId, MAX_REVOKED, Revocation},
     serial::Serial,
 };
@@ -12,27 +10,27 @@ use crate::certificates::{
 #[test]
 fn admitted_agent_gets_one_certificate_for_its_request() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Agent);
-    let name = world.ask(1);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Agent);
+    let name = world.submit_csr(1);
     world.settle();
     let found = world.of(1);
     assert_eq!(found.len(), 1);
     assert_eq!((found[0].key.name.as_str(), found[0].origin), (name.as_str(), KeyOrigin::Agent));
     assert!(found[0].issued.is_some());
-    assert_eq!(world.plan().pending, 0);
+    assert!(!found[0].needs_answer());
 }
 
 #[test]
 fn only_admitted_agents_get_certificates() {
-    for (standing, expected) in [
-        (CertificateEligibility::Admitted, "given"),
-        (CertificateEligibility::PendingApproval, "waits"),
-        (CertificateEligibility::Denied, "refused: the agent is denied"),
-        (CertificateEligibility::Revoked, "removed"),
+    for (eligibility, expected) in [
+        (Eligibility::Admitted, "given"),
+        (Eligibility::PendingApproval, "waits"),
+        (Eligibility::Denied, "refused: the agent is denied"),
+        (Eligibility::Revoked, "removed"),
     ] {
         let mut world = World::new();
-        world.join(1, standing, KeyGenerator::Agent);
-        world.ask(1);
+        world.join(1, eligibility, KeyOrigin::Agent);
+        world.submit_csr(1);
         world.settle();
         let found = world.of(1).first().map_or_else(
             || "removed".to_owned(),
@@ -42,14 +40,14 @@ fn only_admitted_agents_get_certificates() {
                 (None, None) => "waits".into(),
             },
         );
-        assert_eq!(found, expected, "{standing:?}");
+        assert_eq!(found, expected, "{eligibility:?}");
     }
 }
 
 #[test]
 fn request_without_an_agent_object_is_deleted_after_10_minutes() {
     let mut world = World::new();
-    world.ask(1);
+    world.submit_csr(1);
     world.settle();
     world.pass(599);
     world.settle();
@@ -62,10 +60,10 @@ fn request_without_an_agent_object_is_deleted_after_10_minutes() {
 #[test]
 fn fleet_without_certificate_issuance_refuses_requests_after_1_minute() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Agent);
-    world.join(2, CertificateEligibility::Admitted, KeyGenerator::Agent);
-    let fleets = std::mem::take(&mut world.snapshot.fleets);
-    world.ask(1);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Agent);
+    world.join(2, Eligibility::Admitted, KeyOrigin::Agent);
+    let fleets = std::mem::take(&mut world.resources.fleets);
+    world.submit_csr(1);
     world.pass(59);
     world.settle();
     assert_eq!(world.of(1)[0].refusal, None, "what the fleet gives may be known later than the request");
@@ -74,9 +72,9 @@ fn fleet_without_certificate_issuance_refuses_requests_after_1_minute() {
     let why = world.of(1)[0].refusal.as_ref().unwrap().reason.clone();
     assert_eq!(why, "fleet edge does not issue certificates");
 
-    world.ask(2);
+    world.submit_csr(2);
     world.settle();
-    world.snapshot.fleets = fleets;
+    world.resources.fleets = fleets;
     world.settle();
     assert!(world.of(2)[0].issued.is_some(), "and is answered then");
 }
@@ -84,11 +82,11 @@ fn fleet_without_certificate_issuance_refuses_requests_after_1_minute() {
 #[test]
 fn request_received_before_the_fleet_revision_gets_a_certificate() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Agent);
-    let fleets = std::mem::take(&mut world.snapshot.fleets);
-    world.ask(1);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Agent);
+    let fleets = std::mem::take(&mut world.resources.fleets);
+    world.submit_csr(1);
     world.settle();
-    world.snapshot.fleets = fleets;
+    world.resources.fleets = fleets;
     world.settle();
     assert!(world.of(1)[0].issued.is_some(), "the agent does not ask again");
 }
@@ -96,7 +94,7 @@ fn request_received_before_the_fleet_revision_gets_a_certificate() {
 #[test]
 fn operator_generates_one_key_and_a_new_key_for_the_renewal() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
     world.settle();
     let first = world.of(1);
     assert_eq!((first.len(), first[0].origin), (1, KeyOrigin::Operator));
@@ -118,13 +116,13 @@ fn operator_generates_one_key_and_a_new_key_for_the_renewal() {
 #[test]
 fn old_certificate_stays_until_the_certificate_for_the_new_key_is_used() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Agent);
-    world.ask(1);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Agent);
+    world.submit_csr(1);
     world.settle();
     let used = world.of(1)[0].clone();
     world.member(1).current_serial = Some(used.issued.as_ref().unwrap().certificate.serial.clone());
     world.pass(100);
-    let second = world.ask(1);
+    let second = world.submit_csr(1);
     world.settle();
     world.pass(100);
     world.settle();
@@ -138,29 +136,27 @@ fn old_certificate_stays_until_the_certificate_for_the_new_key_is_used() {
 #[test]
 fn finalizer_holds_revoked_agent_until_its_certificates_are_in_the_crl() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
-    world.join(2, CertificateEligibility::Admitted, KeyGenerator::Operator);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
+    world.join(2, Eligibility::Admitted, KeyOrigin::Operator);
     world.settle();
     let serial = world.of(1)[0].issued.as_ref().unwrap().certificate.serial.clone();
-    world.member(1).eligibility = CertificateEligibility::Revoked;
-    let plan = world.plan();
-    assert!(plan.revocations.is_some(), "{plan:?}");
-    assert!(matches!(plan.steps[..], [CertificateStep::SetFinalizer(_, Finalizer::Present)]), "{plan:?}");
+    world.member(1).eligibility = Eligibility::Revoked;
+    assert_eq!(world.steps(), [CertificateStep::AddFinalizer, CertificateStep::UpdateRevocationList]);
     for write in world.planned() {
         world.apply(write);
     }
-    assert_eq!(world.member(1).finalizer, Finalizer::Present);
+    assert!(world.member(1).has_finalizer);
     assert!(world.is_revoked(&serial));
-    let steps = world.plan().steps;
+    let steps = world.steps();
     assert!(
         matches!(steps[..], [CertificateStep::DeleteSecret(_)]),
         "held until nothing is left that could be forgotten: {steps:?}"
     );
     world.settle();
-    assert_eq!((world.member(1).finalizer, world.of(1).len(), world.of(2).len()), (Finalizer::Absent, 0, 1));
+    assert_eq!((world.member(1).has_finalizer, world.of(1).len(), world.of(2).len()), (false, 0, 1));
     // When the agent is admitted again, it gets another certificate. The revoked one stays in the list until it
     // expires.
-    world.member(1).eligibility = CertificateEligibility::Admitted;
+    world.member(1).eligibility = Eligibility::Admitted;
     world.settle();
     assert_ne!(world.of(1)[0].issued.as_ref().unwrap().certificate.serial, serial);
     assert!(world.is_revoked(&serial));
@@ -172,24 +168,24 @@ fn finalizer_holds_revoked_agent_until_its_certificates_are_in_the_crl() {
 #[test]
 fn full_crl_is_not_rewritten_and_unlisted_agents_keep_their_finalizer() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
     world.settle();
-    let (begin, issuer, holder) = (world.now, world.authority.fields().key, HolderId::of("telemetry", &uid(9)));
+    let (begin, issuer, holder) = (world.now, world.ca.authority.fields().key, HolderId::of("telemetry", &uid(9)));
     let mut full = world.revocations().unwrap();
     for number in 0..MAX_REVOKED {
         let not_after = super::at(if number == 0 { 300 } else { 86_400 });
-        full.revocations.revoke(issuer, Serial::random(), Revocation { holder, at: begin, not_after });
+        full.revocations.revoke(Revocation { issuer, serial: Serial::random(), holder, at: begin, not_after });
     }
     world.published = Some(full.to_config_map("opamp-system"));
     let serial = world.of(1)[0].issued.as_ref().unwrap().certificate.serial.clone();
-    world.member(1).eligibility = CertificateEligibility::Revoked;
+    world.member(1).eligibility = Eligibility::Revoked;
     world.settle();
     assert_eq!(world.revocations().unwrap().number, full.number, "nobody makes room for it, and nothing changes");
-    assert_eq!((world.of(1).len(), world.member(1).finalizer), (1, Finalizer::Present));
-    assert_eq!(world.plan().unlisted_revocations, 1);
+    assert_eq!((world.of(1).len(), world.member(1).has_finalizer), (1, true));
+    assert!(!world.is_revoked(&serial));
     world.pass(300);
     world.settle();
-    assert_eq!((world.of(1).len(), world.member(1).finalizer), (0, Finalizer::Absent));
+    assert_eq!((world.of(1).len(), world.member(1).has_finalizer), (0, false));
     assert!(world.is_revoked(&serial), "there is room");
 }
 
@@ -197,7 +193,7 @@ fn full_crl_is_not_rewritten_and_unlisted_agents_keep_their_finalizer() {
 fn revocation_list_contains_the_revoked_agent_even_without_its_secret() {
     for (case, is_deleted) in [("deleted", true), ("there", false)] {
         let mut world = World::new();
-        world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+        world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
         world.settle();
         let held = world.of(1)[0].issued.as_ref().unwrap().certificate.clone();
         if is_deleted {
@@ -205,15 +201,15 @@ fn revocation_list_contains_the_revoked_agent_even_without_its_secret() {
         }
         let member = world.member(1);
         (member.eligibility, member.current_serial, member.current_not_after) =
-            (CertificateEligibility::Revoked, Some(held.serial.clone()), Some(held.not_after));
+            (Eligibility::Revoked, Some(held.serial.clone()), Some(held.not_after));
         world.settle();
         let list = world.revocations().unwrap().revocations;
-        assert_eq!((list.count(), list.last_revocations().len()), (1, 1), "{case}");
-        assert!(list.last_revocations().contains_key(&HolderId::of("telemetry", &uid(1))), "{case}");
+        assert_eq!(list.count(), 1, "{case}");
+        assert!(list.revoked_at(HolderId::of("telemetry", &uid(1))).is_some(), "{case}");
         assert_eq!(world.is_revoked(&held.serial), !is_deleted, "{case}");
         world.pass(600);
         world.settle();
-        assert_eq!((world.of(1).len(), world.member(1).finalizer), (0, Finalizer::Absent), "{case}");
+        assert_eq!((world.of(1).len(), world.member(1).has_finalizer), (0, false), "{case}");
         assert_eq!(world.planned(), [], "{case}");
     }
 }
@@ -221,18 +217,18 @@ fn revocation_list_contains_the_revoked_agent_even_without_its_secret() {
 #[test]
 fn each_revocation_covers_the_last_used_certificate() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
     for case in ["first", "second", "third"] {
         world.pass(10);
-        world.member(1).eligibility = CertificateEligibility::Admitted;
+        world.member(1).eligibility = Eligibility::Admitted;
         world.settle();
         world.connect(1);
         world.secrets.clear();
         world.pass(10);
-        world.member(1).eligibility = CertificateEligibility::Revoked;
+        world.member(1).eligibility = Eligibility::Revoked;
         world.settle();
-        let revoked_at = world.revocations().unwrap().revocations.last_revocations();
-        assert_eq!(revoked_at.get(&HolderId::of("telemetry", &uid(1))), Some(&world.now), "{case}");
+        let revoked_at = world.revocations().unwrap().revocations.revoked_at(HolderId::of("telemetry", &uid(1)));
+        assert_eq!(revoked_at, Some(world.now), "{case}");
     }
 }
 
@@ -240,17 +236,18 @@ fn each_revocation_covers_the_last_used_certificate() {
 fn deleted_revoked_agent_loses_its_certificate_and_can_join_again() {
     for gone_from in ["telemetry", "opamp-system"] {
         let mut world = World::new();
-        world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+        world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
         world.settle();
         let serial = world.of(1)[0].issued.as_ref().unwrap().certificate.serial.clone();
         world.pass(10);
-        world.snapshot.members.clear();
-        world.snapshot.deleted_revoked_agents.insert(IssuanceSnapshot::agent_key(gone_from, &uid(1)), world.now);
+        let revoked = world.join(1, Eligibility::Revoked, KeyOrigin::Operator).summary(gone_from);
+        world.resources.members.clear();
+        world.deleted.record_deletion(&revoked, world.now);
         world.settle();
         assert!(world.is_revoked(&serial), "no leader has seen it revoked");
         assert_eq!(world.of(1).len(), 0);
         world.pass(1);
-        world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+        world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
         world.settle();
         let anew = world.of(1)[0].issued.as_ref().unwrap().certificate.serial.clone();
         assert!(anew != serial && !world.is_revoked(&anew));
@@ -260,18 +257,18 @@ fn deleted_revoked_agent_loses_its_certificate_and_can_join_again() {
 #[test]
 fn certificate_is_kept_for_10_minutes_after_agent_object_deletion() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator).current_serial = None;
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator).current_serial = None;
     world.settle();
     let name = world.of(1)[0].key.name.clone();
-    let (place, member) = world.snapshot.members.pop_first().unwrap();
+    let (place, member) = world.resources.members.pop_first().unwrap();
     for (seconds, is_back, is_kept) in
         [(100, false, true), (100, true, true), (0, false, true), (599, false, true), (1, false, false)]
     {
         world.pass(seconds);
         if is_back {
-            world.snapshot.members.insert(place.clone(), member.clone());
+            world.resources.members.insert(place.clone(), member.clone());
         } else {
-            world.snapshot.members.clear();
+            world.resources.members.clear();
         }
         world.settle();
         assert_eq!(world.of(1).first().map(|it| it.key.name == name), is_kept.then_some(true), "{seconds} s later");
@@ -281,12 +278,12 @@ fn certificate_is_kept_for_10_minutes_after_agent_object_deletion() {
 #[test]
 fn crl_excludes_certificates_of_untrusted_issuers() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Agent);
-    world.ask(1);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Agent);
+    world.submit_csr(1);
     world.settle();
     let serial = world.of(1)[0].issued.as_ref().unwrap().certificate.serial.clone();
-    world.trusted.clear();
-    world.member(1).eligibility = CertificateEligibility::Revoked;
+    world.ca.trusted.issuers.clear();
+    world.member(1).eligibility = Eligibility::Revoked;
     world.settle();
     assert!(!world.is_revoked(&serial), "the number may be anybody's");
     assert_eq!(world.of(1).len(), 0, "the Secret goes, and with it what it stood for");
@@ -295,13 +292,13 @@ fn crl_excludes_certificates_of_untrusted_issuers() {
 #[test]
 fn revocation_in_the_operator_namespace_applies_to_all_namespaces() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
     world.settle();
     let serial = world.of(1)[0].issued.as_ref().unwrap().certificate.serial.clone();
     let mut there = world.member(1).clone();
-    there.eligibility = CertificateEligibility::Revoked;
+    there.eligibility = Eligibility::Revoked;
     there.fleet = None;
-    world.snapshot.members.insert(IssuanceSnapshot::agent_key("opamp-system", &uid(1)), there);
+    world.resources.members.insert(agent_key("opamp-system", &uid(1)), there);
     world.settle();
     assert!(world.is_revoked(&serial));
     assert_eq!(world.of(1).len(), 0);
@@ -323,9 +320,8 @@ fn crl_number_increases_even_after_the_crl_is_deleted() {
 #[test]
 fn certificate_of_the_previous_fleet_stays_until_the_new_one_is_used() {
     let mut world = World::new();
-    let other = crate::kubernetes::ObjectKey::new("telemetry", "other");
-    world.snapshot.fleets.insert(other, super::cluster::POLICY);
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+    world.resources.add_fleet("telemetry", "other");
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
     world.settle();
     let former = world.of(1)[0].clone();
     world.member(1).current_serial = Some(former.issued.as_ref().unwrap().certificate.serial.clone());
@@ -342,7 +338,7 @@ fn certificate_of_the_previous_fleet_stays_until_the_new_one_is_used() {
 #[test]
 fn duplicate_certificates_from_two_leaders_are_reduced_to_one() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
     for write in [world.planned(), world.planned()].concat() {
         world.apply(write);
     }
@@ -356,25 +352,25 @@ fn duplicate_certificates_from_two_leaders_are_reduced_to_one() {
 #[test]
 fn agent_certificate_is_replaced_when_its_ca_is_no_longer_trusted() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
     world.settle();
     let first = world.of(1)[0].clone();
-    world.authority = super::authority();
-    world.trusted.insert(world.authority.fields().key);
+    world.ca.authority = super::authority();
+    world.ca.trusted.issuers.insert(world.ca.authority.fields().key);
     world.settle();
     assert_eq!(world.of(1).len(), 1, "the former is still trusted");
-    world.trusted.remove(&first.certificates().next().unwrap().issuer);
+    world.ca.trusted.issuers.remove(&first.certificates().next().unwrap().issuer);
     world.pass(60);
     world.settle();
     let found = world.of(1);
     assert_eq!(found.len(), 1);
-    assert_eq!(found[0].certificates().next().unwrap().issuer, world.authority.fields().key);
+    assert_eq!(found[0].certificates().next().unwrap().issuer, world.ca.authority.fields().key);
 }
 
 #[test]
 fn refused_request_for_an_operator_generated_key_is_retried_later() {
     let mut world = World::new();
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
     let (key, pair) = crate::certificates::key::PrivateKey::generate().unwrap();
     let request = crate::certificates::csr::CertificateRequest::make(&super::name(1), &pair).unwrap();
     let secret = super::certificate_secret::holder(1).external_request_secret(&key, &request);
@@ -391,9 +387,9 @@ fn refused_request_for_an_operator_generated_key_is_retried_later() {
 #[test]
 fn agent_certificate_is_not_reissued_repeatedly_before_the_ca_expires() {
     let mut world = World::new();
-    let end = world.authority.fields().not_after.as_second() - world.now.as_second();
+    let end = world.ca.authority.fields().not_after.as_second() - world.now.as_second();
     world.pass(end - 60);
-    world.join(1, CertificateEligibility::Admitted, KeyGenerator::Operator);
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
     world.settle();
     let writes = world.writes;
     for _ in 0..50 {
@@ -401,4 +397,32 @@ fn agent_certificate_is_not_reissued_repeatedly_before_the_ca_expires() {
         world.settle();
     }
     assert_eq!(world.writes, writes);
+}
+
+#[test]
+fn repeated_renewals_keep_the_certificate_in_use() {
+    let mut world = World::new();
+    world.join(1, Eligibility::Admitted, KeyOrigin::Agent);
+    let name = world.submit_csr(1);
+    world.settle();
+    let serials = |world: &World| world.of(1)[0].certificates().map(|held| held.serial.clone()).collect::<Vec<_>>();
+    let mut used = serials(&world)[0].clone();
+    world.member(1).current_serial = Some(used.clone());
+    for (case, is_last_used) in
+        [("first", false), ("second", false), ("third", true), ("used when asked for", false), ("again", false)]
+    {
+        world.pass(10);
+        let renewal = world.of(1)[0].renewal_patch("edge");
+        world.secrets.insert(name.clone(), patched(&world.secrets[&name], &renewal));
+        world.settle();
+        let held = serials(&world);
+        assert_eq!((held.len(), &held[1]), (2, &used), "{case}");
+        if is_last_used {
+            used = held[0].clone();
+            world.member(1).current_serial = Some(used.clone());
+        }
+    }
+    world.member(1).current_serial = Some(serials(&world)[0].clone());
+    world.settle();
+    assert_eq!(serials(&world).len(), 1);
 }

@@ -6,12 +6,12 @@ use k8s_openapi::{
 };
 use kube::ResourceExt as _;
 
-use super::{at, intermediate};
+use super::plan::{CaState, CaStateError, ROTATE_ANNOTATION};
 use crate::certificates::{
     ca::AuthorityError,
-    ca_rotation::{CaState, CaStateError, ROTATE_ANNOTATION},
     config_maps::{CLUSTER_ANNOTATION, ISSUERS_ANNOTATION, TrustedAuthorities},
     key::KeyId,
+    tests::{at, intermediate},
     x509::CertificateFields,
 };
 
@@ -24,7 +24,7 @@ struct Stored {
 
 impl Stored {
     fn look(&self, seconds: i64) -> Result<CaState, CaStateError> {
-        CaState::plan(self.secret.as_ref(), self.published().as_ref(), None, "opamp-system", at(seconds))
+        CaState::plan(self.secret.as_ref(), self.published().as_ref(), None, at(seconds))
     }
 
     fn published(&self) -> Option<TrustedAuthorities> {
@@ -222,7 +222,7 @@ fn cluster_name_flag_overrides_the_stored_cluster_name() {
     let mut stored = Stored::default();
     stored.settle(0);
     let (secret, published) = (stored.secret.as_ref(), stored.published());
-    let named = CaState::plan(secret, published.as_ref(), Some("prod-eu"), "opamp-system", at(1)).unwrap();
+    let named = CaState::plan(secret, published.as_ref(), Some("prod-eu"), at(1)).unwrap();
     assert_eq!(named.trusted.cluster, "prod-eu");
     assert_eq!(named.secret_to_write.unwrap().annotations()[CLUSTER_ANNOTATION], "prod-eu");
 }

@@ -1,6 +1,6 @@
 //! Tests external issuers. The test plays the issuer: it approves, signs or refuses, or is missing.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
@@ -9,39 +9,33 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
+    Eligibility, Resources,
     api_server::ApiServer,
     certificate_secret::{holder, merge, request},
-    cluster::POLICY,
-    controller::{Bench, member, snapshot_of},
-    uid,
+    controller::Bench,
+    member, resources_of, uid,
 };
 use crate::{
     certificates::{
-        ca::CertificateAuthority,
-        csr::CertificateRequest,
-        issuance_snapshot::{CertificateEligibility, IssuanceSnapshot, IssuePolicy, Issuer, KeyGenerator},
-        issuers::waiting_message,
-        pem::read_certificates,
+        ca::CertificateAuthority, certificate_secret::KeyOrigin, csr::CertificateRequest, pem::read_certificates,
     },
     kubernetes::ObjectKey,
 };
 
-fn policy(issuer: Issuer) -> IssuePolicy {
-    IssuePolicy { issuer, ..POLICY }
-}
-
-fn cert_manager() -> Issuer {
-    Issuer::CertManager { name: "corp".into(), kind: "ClusterIssuer".into(), group: "cert-manager.io".into() }
+fn use_issuer(resources: &mut Resources, name: &str) {
+    let settings =
+        json!({"issuer": "CertManager", "issuerRef": {"name": name, "kind": "ClusterIssuer"}, "duration": "10m"});
+    Arc::get_mut(&mut resources.fleets[0]).unwrap().enrollment.certificates = serde_json::from_value(settings).unwrap();
 }
 
 /// Agent 1 has generated its own key, and agent 2 needs one from the operator.
-fn two(issuer: Issuer) -> IssuanceSnapshot {
-    let mut snapshot = snapshot_of([
-        member(1, CertificateEligibility::Admitted, KeyGenerator::Agent),
-        member(2, CertificateEligibility::Admitted, KeyGenerator::Operator),
+fn two_agents() -> Resources {
+    let mut resources = resources_of([
+        member(1, Eligibility::Admitted, KeyOrigin::Agent),
+        member(2, Eligibility::Admitted, KeyOrigin::Operator),
     ]);
-    snapshot.fleets.insert(ObjectKey::new("telemetry", "edge"), policy(issuer));
-    snapshot
+    use_issuer(&mut resources, "corp");
+    resources
 }
 
 /// Signs the CSR in an object as requested.
@@ -78,7 +72,7 @@ const REQUESTS: &str = "certificaterequests";
 async fn external_certificate_is_accepted_only_if_its_secret_contains_it() {
     let server = ApiServer::new();
     server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
-    let bench = Bench::start(&server, &two(cert_manager()));
+    let bench = Bench::start(&server, &two_agents());
     bench.until("both are asked for", |_| server.list(REQUESTS).len() == 2).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
     for object in server.list(REQUESTS) {
@@ -86,7 +80,7 @@ async fn external_certificate_is_accepted_only_if_its_secret_contains_it() {
         change(&server, REQUESTS, &object, &ready(&authority, &sign(&authority, &object)));
     }
     let sister = sign(&authority, &server.list(REQUESTS)[0]);
-    bench.until("both have theirs", |bench| bench.given(&uid(1)) == 1 && bench.given(&uid(2)) == 1).await;
+    bench.until("both have theirs", |bench| bench.issued(&uid(1)) == 1 && bench.issued(&uid(2)) == 1).await;
     for number in [1, 2] {
         let (found, given) = bench.offered(number).unwrap();
         assert_eq!(found.private_key.is_some(), number == 2);
@@ -117,9 +111,9 @@ async fn rejects_external_certificate_with_another_key_or_subject() {
     ] {
         let server = ApiServer::new();
         server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
-        let mut snapshot = two(cert_manager());
-        snapshot.members.retain(|_, member| member.agent == uid(1));
-        let bench = Bench::start(&server, &snapshot);
+        let mut resources = two_agents();
+        resources.members.retain(|_, member| member.agent == uid(1));
+        let bench = Bench::start(&server, &resources);
         bench.until("it is asked for", |_| server.list(REQUESTS).len() == 1).await;
         let object = &server.list(REQUESTS)[0];
         let name = |parameters: &mut CertificateParams| {
@@ -130,7 +124,7 @@ async fn rejects_external_certificate_with_another_key_or_subject() {
         bench.until("it is refused", |bench| bench.certificates.of_agent(&uid(1))[0].refusal.is_some()).await;
         let why = bench.certificates.of_agent(&uid(1))[0].refusal.clone().unwrap().reason;
         assert!(why.ends_with(expected), "{case}: {why}");
-        assert_eq!(bench.given(&uid(1)), 0, "{case}");
+        assert_eq!(bench.issued(&uid(1)), 0, "{case}");
     }
 }
 
@@ -142,9 +136,9 @@ async fn csr_with_a_foreign_subject_is_not_sent_to_the_external_issuer() {
     let foreign = CertificateRequest::check(pem.as_bytes(), uid(1), |_| false).unwrap();
     let server = ApiServer::new();
     server.put("secrets", &serde_json::to_value(holder(1).request_secret(&foreign)).unwrap());
-    let mut snapshot = two(cert_manager());
-    snapshot.members.retain(|_, member| member.agent == uid(1));
-    let bench = Bench::start(&server, &snapshot);
+    let mut resources = two_agents();
+    resources.members.retain(|_, member| member.agent == uid(1));
+    let bench = Bench::start(&server, &resources);
     let refused = |bench: &Bench| bench.certificates.of_agent(&uid(1)).first().and_then(|it| it.refusal.clone());
     bench.until("it is refused", |bench| refused(bench).is_some()).await;
     let why = refused(&bench).unwrap().reason;
@@ -152,12 +146,12 @@ async fn csr_with_a_foreign_subject_is_not_sent_to_the_external_issuer() {
     assert_eq!(server.list(REQUESTS), [json!(null); 0]);
 }
 
-/// Returns a snapshot with agent 1 only, whose request is waiting.
-fn asking(server: &ApiServer) -> IssuanceSnapshot {
+/// Returns only agent 1, whose request is waiting.
+fn asking(server: &ApiServer) -> Resources {
     server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
-    let mut snapshot = two(cert_manager());
-    snapshot.members.retain(|_, member| member.agent == uid(1));
-    snapshot
+    let mut resources = two_agents();
+    resources.members.retain(|_, member| member.agent == uid(1));
+    resources
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,20 +172,19 @@ async fn failed_certificate_request_is_recreated_when_the_agent_requests_again()
     let object = server.list(REQUESTS).remove(0);
     let signed = ready(&authority, &sign(&authority, &object));
     change(&server, REQUESTS, &object, &signed);
-    bench.until("it has its certificate", |bench| bench.given(&uid(1)) == 1).await;
+    bench.until("it has its certificate", |bench| bench.issued(&uid(1)) == 1).await;
     assert_eq!(bench.certificates.of_agent(&uid(1))[0].attempt, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn changed_fleet_issuer_gets_the_pending_request_immediately() {
     let server = ApiServer::new();
-    let mut snapshot = asking(&server);
-    let bench = Bench::start(&server, &snapshot);
+    let mut resources = asking(&server);
+    let bench = Bench::start(&server, &resources);
     bench.until("the first is asked", |_| server.list(REQUESTS).len() == 1).await;
-    let corrected =
-        Issuer::CertManager { name: "corporate".into(), kind: "Issuer".into(), group: "cert-manager.io".into() };
-    snapshot.fleets.insert(ObjectKey::new("telemetry", "edge"), policy(corrected));
-    bench.call(&snapshot);
+    resources = resources_of([]);
+    use_issuer(&mut resources, "corporate");
+    bench.set(&resources);
     bench.until("the other is asked", |_| server.list(REQUESTS).len() == 2).await;
     let asked = server.list(REQUESTS);
     let mut names: Vec<_> = asked.iter().filter_map(|object| object["spec"]["issuerRef"]["name"].as_str()).collect();
@@ -202,14 +195,14 @@ async fn changed_fleet_issuer_gets_the_pending_request_immediately() {
 #[tokio::test(start_paused = true)]
 async fn missing_cert_manager_is_reported_and_issuance_starts_once_installed() {
     let server = ApiServer::new();
-    server.know_no(&[REQUESTS]);
+    server.remove_kinds(&[REQUESTS]);
     server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
-    let bench = Bench::start(&server, &two(cert_manager()));
+    let bench = Bench::start(&server, &two_agents());
     let fleet = ObjectKey::new("telemetry", "edge");
     let told = |bench: &Bench| bench.findings.borrow().fleets.get(&fleet).cloned();
     bench.until("it is told", |bench| told(bench).is_some()).await;
     assert!(told(&bench).unwrap().starts_with("cert-manager is not installed"));
-    server.know_no(&[]);
+    server.remove_kinds(&[]);
     bench.until("both are asked for", |_| server.list(REQUESTS).len() == 2).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
     for object in server.list(REQUESTS) {
@@ -220,7 +213,7 @@ async fn missing_cert_manager_is_reported_and_issuance_starts_once_installed() {
         let status = ready(&authority, &sign(&authority, &object));
         change(&server, REQUESTS, &object, &status);
     }
-    bench.until("both have theirs", |bench| bench.given(&uid(1)) == 1 && bench.given(&uid(2)) == 1).await;
+    bench.until("both have theirs", |bench| bench.issued(&uid(1)) == 1 && bench.issued(&uid(2)) == 1).await;
     let given = bench.certificates.of_agent(&uid(1))[0].issued.clone().unwrap();
     assert_eq!((&*given.ca, given.certificate.issuer), (authority.chain().as_str(), authority.fields().key));
     bench.until("nothing is wrong any more", |bench| told(bench).is_none()).await;
@@ -233,20 +226,22 @@ async fn waiting_message_contains_the_cmctl_approve_command() {
     let bench = Bench::start(&server, &asking(&server));
     bench.until("it is asked for", |_| server.list(REQUESTS).len() == 1).await;
     let name = server.list(REQUESTS)[0]["metadata"]["name"].as_str().unwrap().to_owned();
-    let told = waiting_message(&bench.certificates.of_agent(&uid(1))[0], &cert_manager()).unwrap();
+    let told = bench.certificates.of_agent(&uid(1))[0]
+        .waiting_message(&two_agents().fleets[0].enrollment.certificates)
+        .unwrap();
     assert!(told.ends_with(&format!("cmctl approve {name} --namespace telemetry")), "{told}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn missing_cert_manager_is_reported_before_the_first_request() {
     let server = ApiServer::new();
-    server.know_no(&[REQUESTS]);
-    let mut snapshot = two(cert_manager());
-    snapshot.members.clear();
-    let bench = Bench::start(&server, &snapshot);
+    server.remove_kinds(&[REQUESTS]);
+    let mut resources = two_agents();
+    resources.members.clear();
+    let bench = Bench::start(&server, &resources);
     let told = |bench: &Bench| bench.findings.borrow().fleets.get(&ObjectKey::new("telemetry", "edge")).cloned();
     for (unknown, expected) in [(&[REQUESTS][..], true), (&[], false), (&[REQUESTS], true)] {
-        server.know_no(unknown);
+        server.remove_kinds(unknown);
         let start = Instant::now();
         bench.until("it is told", |bench| told(bench).is_some() == expected).await;
         assert!(start.elapsed() < Duration::from_secs(6), "{:?}", start.elapsed());
@@ -257,7 +252,7 @@ async fn missing_cert_manager_is_reported_before_the_first_request() {
 async fn late_approval_issues_the_certificate_within_3_seconds() {
     let server = ApiServer::new();
     server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
-    let bench = Bench::start(&server, &two(cert_manager()));
+    let bench = Bench::start(&server, &two_agents());
     bench.until("both are asked for", |_| server.list(REQUESTS).len() == 2).await;
     tokio::time::sleep(Duration::from_secs(3_600)).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
@@ -265,15 +260,15 @@ async fn late_approval_issues_the_certificate_within_3_seconds() {
         change(&server, REQUESTS, &object, &ready(&authority, &sign(&authority, &object)));
     }
     let start = Instant::now();
-    bench.until("both have theirs", |bench| bench.given(&uid(1)) == 1 && bench.given(&uid(2)) == 1).await;
+    bench.until("both have theirs", |bench| bench.issued(&uid(1)) == 1 && bench.issued(&uid(2)) == 1).await;
     assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn missing_issuer_is_reported_until_it_signs_a_request() {
     let server = ApiServer::new();
-    let mut snapshot = asking(&server);
-    let bench = Bench::start(&server, &snapshot);
+    let mut resources = asking(&server);
+    let bench = Bench::start(&server, &resources);
     let requests = || server.list(REQUESTS);
     let missing = json!({"conditions": [{"type": "Ready", "status": "False", "reason": "Pending",
         "message": "Referenced issuer not found"}]});
@@ -282,11 +277,11 @@ async fn missing_issuer_is_reported_until_it_signs_a_request() {
     let is_told = |bench: &Bench| !bench.findings.borrow().fleets.is_empty();
     bench.until("it is told", is_told).await;
 
-    let (key, newcomer) = member(2, CertificateEligibility::Admitted, KeyGenerator::Operator);
-    snapshot.members.insert(key, newcomer);
+    let (key, newcomer) = member(2, Eligibility::Admitted, KeyOrigin::Operator);
+    resources.members.insert(key, newcomer);
     let mut findings = bench.findings.clone();
     findings.mark_unchanged();
-    bench.call(&snapshot);
+    bench.set(&resources);
     bench.until("another asks", |_| requests().len() == 2).await;
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert!(is_told(&bench) && !findings.has_changed().unwrap(), "a request that nobody has looked at is no news");
@@ -322,9 +317,9 @@ async fn cert_manager_errors_are_reported_but_normal_waiting_is_not() {
     ] {
         let server = ApiServer::new();
         server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
-        let mut snapshot = two(cert_manager());
-        snapshot.members.retain(|_, member| member.agent == uid(1));
-        let bench = Bench::start(&server, &snapshot);
+        let mut resources = two_agents();
+        resources.members.retain(|_, member| member.agent == uid(1));
+        let bench = Bench::start(&server, &resources);
         bench.until("it is asked for", |_| server.list(REQUESTS).len() == 1).await;
         let status = json!({"conditions": [condition]});
         change(&server, REQUESTS, &server.list(REQUESTS)[0], &status);

@@ -1,0 +1,196 @@
+//! Plans which certificates to issue to one agent, and which of its Secrets to delete.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use jiff::Timestamp;
+
+use super::observe::{NamespacedAgent, ObservedCertificates, certificate_settings, is_loaded};
+use crate::{
+    agent_status::agent_summary::{Acceptance, AgentSummary},
+    api::{agent::Access, enrollment::CertificateSettings},
+    certificates::{
+        certificate_secret::{AgentCertificate, CertificateHolder, HeldCertificate, KeyOrigin, best_certificate},
+        issuance_policy::Validity,
+        x509::{saturating_add, saturating_sub},
+    },
+    controllers::certificate_context::SigningCa,
+    fleets::{Catalog, FleetEntry},
+};
+
+/// How long an agent may take to send a CSR before the operator generates a key for it.
+const CSR_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a new Secret is kept before its request is refused or the Secret is deleted. The leader may see a Secret
+/// before the settings of its fleet. A Secret that is no longer needed still counts towards the limit of keys per agent.
+const NEW_SECRET_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// How long an Agent object can be missing before its certificates are deleted. If a user has deleted the object by
+/// mistake, the operator creates it again when the agent sends a message.
+const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(600);
+/// How long a refusal is kept. After that, a repeated request is decided again.
+const REFUSAL_RETENTION: Duration = Duration::from_secs(600);
+
+/// A write for one agent. If a step fails, the other steps of its plan are still safe.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum CertificateStep {
+    /// Sign or refuse the request in a Secret, or forward it to cert-manager.
+    Answer(Arc<AgentCertificate>, CertificateSettings),
+    /// Generate a key for an agent that sends no CSR.
+    GenerateKey(CertificateHolder, CertificateSettings),
+    /// Refuse the request in a Secret.
+    Refuse(Arc<AgentCertificate>, String),
+    /// Remove the previous certificate from a Secret.
+    RemovePreviousCertificate(Arc<AgentCertificate>),
+    DeleteSecret(Arc<AgentCertificate>),
+    AddFinalizer,
+    /// Ask the CA's controller to update the revocation list.
+    UpdateRevocationList,
+    RemoveFinalizer,
+}
+
+/// The next steps for one agent.
+#[derive(Debug, Default)]
+pub(super) struct CertificatePlan {
+    pub steps: Vec<CertificateStep>,
+    /// When to plan again if nothing changes.
+    pub look_again: Option<Timestamp>,
+}
+
+/// Plans the next steps for the Secrets that are not revoked.
+///
+/// `orphans` records since when each Agent object has been missing. No stored object contains this time, so a new leader
+/// starts counting from zero.
+pub(super) fn plan(
+    observed: &ObservedCertificates,
+    orphans: &mut BTreeMap<NamespacedAgent, Timestamp>,
+    catalog: &Catalog,
+    ca: &SigningCa,
+    now: Timestamp,
+) -> CertificatePlan {
+    let mut planner = CertificatePlanner { catalog, ca, now, plan: CertificatePlan::default() };
+    let missing_since = orphans.remove(&observed.agent).unwrap_or(now);
+    if let Some(agent) = observed.object.as_ref().filter(|_| !observed.is_revoked) {
+        planner.plan_agent(agent, &observed.secrets);
+    } else if !observed.secrets.is_empty() {
+        orphans.insert(observed.agent.clone(), missing_since);
+        let expired =
+            observed.secrets.iter().filter(|_| planner.is_due(saturating_add(missing_since, ORPHAN_GRACE_PERIOD)));
+        planner.plan.steps = expired.cloned().map(CertificateStep::DeleteSecret).collect();
+    }
+    planner.plan
+}
+
+struct CertificatePlanner<'a> {
+    catalog: &'a Catalog,
+    ca: &'a SigningCa,
+    now: Timestamp,
+    plan: CertificatePlan,
+}
+
+impl CertificatePlanner<'_> {
+    fn plan_agent(&mut self, agent: &AgentSummary, secrets: &[Arc<AgentCertificate>]) {
+        // A denial applies immediately. An approval applies once the agent's status shows it.
+        let is_denied = agent.access == Some(Access::Denied);
+        let is_admitted = !is_denied && agent.acceptance == Some(Acceptance::Admitted);
+        let mut current = secrets.iter().filter(|secret| is_of_current_fleet(secret, agent));
+        let best = best_certificate(current.clone(), |key| self.ca.trusted.issuers.contains(key), self.now);
+        for secret in secrets.iter().cloned() {
+            let is_unneeded = is_admitted && !is_needed(&secret, best, agent) && self.is_old(&secret);
+            if is_unneeded || expiry(&secret).is_some_and(|expiry| self.is_due(expiry)) {
+                self.plan.steps.push(CertificateStep::DeleteSecret(secret));
+            } else if is_denied && secret.needs_answer() {
+                self.plan.steps.push(CertificateStep::Refuse(secret, "the agent is denied".into()));
+            } else if is_admitted && is_of_current_fleet(&secret, agent) {
+                self.plan_secret(secret, agent);
+            }
+        }
+        let has_unsigned_key = current.any(|secret| secret.origin == KeyOrigin::Operator && secret.issued.is_none());
+        let fleet = agent.fleet.as_deref().and_then(|name| self.catalog.fleet(&agent.namespace, name));
+        let Some(fleet) = fleet.filter(|_| is_admitted && !has_unsigned_key) else { return };
+        let Some(settings) = certificate_settings(fleet) else { return };
+        let needs_key = match best {
+            Some(best) => self.is_renewal_due(best, settings),
+            None => csr_deadline(agent, secrets, fleet).is_some_and(|deadline| self.is_due(deadline)),
+        };
+        if needs_key {
+            let (agent, namespace, fleet) = (agent.uid, fleet.namespace.clone(), fleet.name.clone());
+            let holder = CertificateHolder { agent, namespace, fleet };
+            self.plan.steps.push(CertificateStep::GenerateKey(holder, settings.clone()));
+        }
+    }
+
+    /// Plans the step for a Secret of an admitted agent.
+    fn plan_secret(&mut self, secret: Arc<AgentCertificate>, agent: &AgentSummary) {
+        if let Some(bundle) = &secret.issued
+            && let Some(previous) = &bundle.previous
+            && (is_in_use(&bundle.certificate, agent) || self.is_due(previous.not_after))
+        {
+            // A later plan answers the request, because an answer does not replace the previous certificate.
+            self.plan.steps.push(CertificateStep::RemovePreviousCertificate(secret));
+        } else if secret.needs_answer() {
+            let fleet = self.catalog.fleet(&agent.namespace, &secret.fleet);
+            if let Some(settings) = fleet.and_then(|fleet| certificate_settings(fleet)) {
+                self.plan.steps.push(CertificateStep::Answer(secret, settings.clone()));
+            } else if self.is_old(&secret) {
+                let why = format!("fleet {} does not issue certificates", secret.fleet);
+                self.plan.steps.push(CertificateStep::Refuse(secret, why));
+            }
+        }
+    }
+
+    /// Returns whether the operator must replace a key that it generated: the certificate is due for renewal, and a new
+    /// one would be valid for longer.
+    fn is_renewal_due(&mut self, secret: &AgentCertificate, settings: &CertificateSettings) -> bool {
+        let Some(bundle) = secret.issued.as_ref().filter(|_| secret.origin == KeyOrigin::Operator) else {
+            return false;
+        };
+        let validity = Validity::from(settings);
+        let useful_until = saturating_add(bundle.certificate.not_after, validity.duration / 20);
+        let due = validity.renewal_time(&secret.agent, bundle).max(saturating_sub(useful_until, validity.duration));
+        (settings.issuer_ref.is_some() || useful_until < self.ca.authority.fields().not_after) && self.is_due(due)
+    }
+
+    fn is_old(&mut self, secret: &AgentCertificate) -> bool {
+        self.is_due(saturating_add(secret.created_at, NEW_SECRET_GRACE_PERIOD))
+    }
+
+    /// Returns whether this time has come. If not, schedules the next plan for it.
+    fn is_due(&mut self, time: Timestamp) -> bool {
+        if self.now < time {
+            self.plan.look_again = Some(self.plan.look_again.map_or(time, |other| other.min(time)));
+        }
+        time <= self.now
+    }
+}
+
+/// Returns whether an admitted agent needs a Secret. It needs its requests, its best certificate and the one in use. It
+/// needs the certificates of a previous fleet until it uses the best one.
+fn is_needed(secret: &AgentCertificate, best: Option<&Arc<AgentCertificate>>, agent: &AgentSummary) -> bool {
+    let is_used = |secret: &AgentCertificate| secret.certificates().any(|held| is_in_use(held, agent));
+    if !is_of_current_fleet(secret, agent) {
+        return secret.issued.is_some() && !best.is_some_and(|best| is_used(best));
+    }
+    secret.issued.is_none() || secret.needs_answer() || is_used(secret) || best.is_some_and(|it| it.key == secret.key)
+}
+
+/// Returns when the certificates in a Secret expire, or its refusal if it has none. A pending request does not expire.
+fn expiry(secret: &AgentCertificate) -> Option<Timestamp> {
+    let refusal = secret.refusal.as_ref().map(|refusal| saturating_add(refusal.refused_at, REFUSAL_RETENTION));
+    secret.certificates().map(|held| held.not_after).max().or(refusal).filter(|_| !secret.needs_answer())
+}
+
+/// Returns when the operator stops waiting for a CSR. `None` if the agent has its own key or cannot receive one.
+fn csr_deadline(agent: &AgentSummary, secrets: &[Arc<AgentCertificate>], fleet: &FleetEntry) -> Option<Timestamp> {
+    let can_receive_key = agent.accepts_connection_settings && agent.is_connected() && is_loaded(fleet);
+    let has_own_key = secrets.iter().any(|secret| secret.origin == KeyOrigin::Agent);
+    let since = agent.connected.as_ref().map(|connected| connected.since).max(agent.accepted_since)?;
+    (can_receive_key && !has_own_key).then(|| saturating_add(since, CSR_TIMEOUT))
+}
+
+fn is_of_current_fleet(secret: &AgentCertificate, agent: &AgentSummary) -> bool {
+    agent.fleet.as_deref().is_none_or(|fleet| secret.fleet == fleet)
+}
+
+/// Returns whether the agent last connected with this certificate.
+fn is_in_use(certificate: &HeldCertificate, agent: &AgentSummary) -> bool {
+    let used = agent.certificate.as_ref().filter(|used| used.in_use_since.is_some());
+    used.is_some_and(|used| *used.serial == certificate.serial.to_string())
+}

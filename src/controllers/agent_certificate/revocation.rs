@@ -1,0 +1,92 @@
+//! Plans the revocation of one agent's certificates. It takes four writes:
+//!
+//! 1. Add the finalizer, because the Agent is the only record of the revocation so far.
+//! 2. Add the certificates to the revocation list. The CA's controller does this for all revoked agents at once.
+//! 3. Delete the Secrets, once the published list contains their certificates.
+//! 4. Remove the finalizer, once the Secrets are gone.
+//!
+//! If the list is full, the revocation waits after the first write. `spec.access` keeps the agent out in the meantime.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::{
+    observe::{ObservedCertificates, revoked_agents},
+    plan::{CertificatePlan, CertificateStep},
+};
+use crate::{
+    certificates::{
+        certificate_secret::HeldCertificate,
+        revocation_list::{HolderId, Revocation, Revocations},
+        x509::saturating_add,
+    },
+    controllers::certificate_context::{CertificateContext, SigningCa},
+};
+
+/// How often a revocation checks whether entries of a full list have expired.
+const FULL_LIST_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Compares revoked agents with a revocation list.
+pub(in crate::controllers) struct RevocationPlanner<'a> {
+    pub list: &'a Revocations,
+    pub ca: &'a SigningCa,
+    pub now: Timestamp,
+}
+
+impl RevocationPlanner<'_> {
+    /// Plans the next steps of a revocation. The plan is empty if there is nothing to revoke.
+    pub(super) fn plan(&self, observed: &ObservedCertificates) -> CertificatePlan {
+        let is_listed = self.missing_entries(observed).is_empty();
+        let has_finalizer = observed.object.as_ref().is_some_and(|agent| agent.is_held_for_revocation);
+        // The API server rejects new finalizers for objects that are being deleted.
+        let accepts_finalizer = observed.object.as_ref().is_some_and(|agent| agent.deleted.is_none());
+        let mut steps = Vec::new();
+        if !is_listed && observed.is_revoked && accepts_finalizer && !has_finalizer {
+            steps.push(CertificateStep::AddFinalizer);
+        }
+        if !is_listed && self.list.free_entries(self.now) > 0 {
+            steps.push(CertificateStep::UpdateRevocationList);
+        }
+        let listed = observed.revoked_secrets.iter().filter(|it| !it.certificates().any(|held| self.is_missing(held)));
+        steps.extend(listed.cloned().map(CertificateStep::DeleteSecret));
+        if is_listed && observed.revoked_secrets.is_empty() && has_finalizer {
+            steps.push(CertificateStep::RemoveFinalizer);
+        }
+        CertificatePlan { steps, look_again: (!is_listed).then(|| saturating_add(self.now, FULL_LIST_INTERVAL)) }
+    }
+
+    /// Returns the entries that the list lacks for all revoked agents. Returns none until the Secrets are known.
+    pub(in crate::controllers) fn all_missing_entries(&self, context: &CertificateContext) -> Vec<Revocation> {
+        let agents = revoked_agents(context).into_iter().filter(|_| context.certificates.is_synced());
+        agents.flat_map(|agent| self.missing_entries(&ObservedCertificates::read(&agent, context))).collect()
+    }
+
+    /// Returns the entries that the list lacks for one agent.
+    pub(super) fn missing_entries(&self, observed: &ObservedCertificates) -> Vec<Revocation> {
+        let (holder, at) = (HolderId::of(&observed.agent.namespace, &observed.agent.uid), self.now);
+        let entry =
+            |HeldCertificate { issuer, serial, not_after, .. }| Revocation { issuer, serial, holder, at, not_after };
+        let certificates = observed.revoked_secrets.iter().flat_map(|secret| secret.certificates());
+        let entries: Vec<_> = certificates.filter(|held| self.is_missing(held)).cloned().map(entry).collect();
+        if entries.is_empty() { Vec::from_iter(self.placeholder(holder, observed)) } else { entries }
+    }
+
+    /// Returns whether a certificate must still be added to the list. Certificates of external issuers are never added,
+    /// because any user who can write Secrets could add any serial number. They become invalid with their Secret.
+    fn is_missing(&self, HeldCertificate { issuer, serial, not_after, .. }: &HeldCertificate) -> bool {
+        self.now < *not_after && self.ca.trusted.issuers.contains(issuer) && !self.list.contains(issuer, serial)
+    }
+
+    /// Returns an entry for the certificate in use if a user has deleted its Secret. Each entry revokes all earlier
+    /// certificates of its holder, so this one needs no real serial number. The number in the agent's status cannot be
+    /// used: a user who can write the status could enter the number of another agent.
+    fn placeholder(&self, holder: HolderId, observed: &ObservedCertificates) -> Option<Revocation> {
+        let used = observed.object.as_ref()?.certificate.as_ref().filter(|_| observed.is_revoked)?;
+        let (since, at, ca) = (used.in_use_since?, self.now, self.ca.authority.fields());
+        // A time in the future comes from a fast clock. No entry could be later.
+        let is_covered = self.list.revoked_at(holder).is_some_and(|revoked_at| since <= revoked_at || since > at);
+        let (serial, not_after) = (holder.placeholder_serial()?, used.not_after.min(ca.not_after));
+        (at < used.not_after && !is_covered).then_some(Revocation { issuer: ca.key, serial, holder, at, not_after })
+    }
+}

@@ -1,0 +1,127 @@
+//! Tests how single fields of Agents and fleets change the plans.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::{
+    super::{
+        observe::certificate_settings,
+        plan::{CertificatePlan, CertificateStep, plan},
+        revocation::RevocationPlanner,
+    },
+    Eligibility, at,
+    cluster::World,
+    fleet,
+};
+use crate::{
+    agent_status::agent_summary::AgentSummary,
+    api::agent::Access,
+    certificates::{certificate_secret::KeyOrigin, revocation_list::Revocations},
+    fleets::{CatalogHandle, FleetEntry, Policy, fleet::Offering},
+    revisions::connection_settings::FrozenCertificate,
+};
+
+fn issuing() -> FleetEntry {
+    fleet(FrozenCertificate::Issued)
+}
+
+fn not_loaded() -> FleetEntry {
+    FleetEntry { offering: Offering::NotLoaded, ..issuing() }
+}
+
+fn world(eligibility: Eligibility) -> World {
+    let mut world = World::new();
+    world.join(1, eligibility, KeyOrigin::Operator);
+    world
+}
+
+/// Returns the plan for the only agent, after `change` has changed its object.
+fn plan_with(world: &World, fleet: FleetEntry, change: impl FnOnce(&mut AgentSummary)) -> CertificatePlan {
+    let mut observed = world.observe().remove(0);
+    change(Arc::make_mut(observed.object.as_mut().unwrap()));
+    let catalog = CatalogHandle::fixed(vec![Arc::new(fleet)], Policy::default()).load();
+    plan(&observed, &mut BTreeMap::new(), &catalog, &world.ca, world.now)
+}
+
+#[test]
+fn fleet_issues_certificates_if_a_revision_says_so_or_is_not_loaded() {
+    for (case, fleet, expected) in [
+        ("issued", issuing(), true),
+        ("not loaded", not_loaded(), true),
+        ("none", fleet(FrozenCertificate::None), false),
+        ("from a Secret", fleet(FrozenCertificate::Secret("shared".into())), false),
+        ("no revision", FleetEntry { offering: Offering::NoRevision, ..issuing() }, false),
+    ] {
+        assert_eq!(certificate_settings(&fleet).is_some(), expected, "{case}");
+    }
+}
+
+#[test]
+fn operator_generates_key_for_agents_that_send_no_csr_in_30_seconds() {
+    for (connected, accepted, due) in [(0, 0, Some(30)), (-29, -99, Some(1)), (-30, -30, None), (-99, -10, Some(20))] {
+        let plan = plan_with(&world(Eligibility::Admitted), issuing(), |agent| {
+            agent.connected.as_mut().unwrap().since = at(connected);
+            agent.accepted_since = Some(at(accepted));
+        });
+        let generates = matches!(plan.steps[..], [CertificateStep::GenerateKey(..)]);
+        assert_eq!((generates, plan.look_again), (due.is_none(), due.map(at)), "{connected}, {accepted}");
+    }
+}
+
+#[test]
+fn operator_generates_no_key_for_agents_that_cannot_use_it() {
+    let (mut admitted, pending) = (world(Eligibility::Admitted), world(Eligibility::PendingApproval));
+    for (case, plan) in [
+        ("accepts no settings", plan_with(&admitted, issuing(), |agent| agent.accepts_connection_settings = false)),
+        ("not connected", plan_with(&admitted, issuing(), |agent| agent.connected = None)),
+        ("no status", plan_with(&admitted, issuing(), |agent| agent.acceptance = None)),
+        ("approval not in the status", plan_with(&pending, issuing(), |agent| agent.access = Some(Access::Approved))),
+        ("unknown fleet", plan_with(&admitted, issuing(), |agent| agent.fleet = Some("other".into()))),
+        ("fleet issues none", plan_with(&admitted, fleet(FrozenCertificate::None), |_| ())),
+        ("fleet not loaded", plan_with(&admitted, not_loaded(), |_| ())),
+    ] {
+        assert_eq!((plan.steps, plan.look_again), (vec![], None), "{case}");
+    }
+    admitted.submit_csr(1);
+    assert!(matches!(admitted.steps()[..], [CertificateStep::Answer(..)]), "the agent has its own key");
+}
+
+#[test]
+fn plan_schedules_the_renewal_and_the_deletion_of_an_expired_certificate() {
+    let mut world = world(Eligibility::Admitted);
+    world.settle();
+    let renewal = plan_with(&world, issuing(), |_| ()).look_again.unwrap();
+    assert!((at(350)..=at(400)).contains(&renewal), "{renewal}");
+    assert_eq!(plan_with(&world, fleet(FrozenCertificate::None), |_| ()).look_again, Some(at(600)));
+}
+
+#[test]
+fn replaced_certificate_is_kept_only_if_it_was_seen_in_use() {
+    let mut world = world(Eligibility::Admitted);
+    world.settle();
+    world.connect(1);
+    world.pass(400);
+    world.settle();
+    let plan = plan_with(&world, issuing(), |agent| agent.certificate.as_mut().unwrap().in_use_since = None);
+    assert!(matches!(plan.steps[..], [CertificateStep::DeleteSecret(_)]), "{plan:?}");
+}
+
+#[test]
+fn agent_that_is_being_deleted_gets_no_finalizer() {
+    let mut world = world(Eligibility::Admitted);
+    world.settle();
+    world.member(1).eligibility = Eligibility::Revoked;
+    let mut observed = world.observe().remove(0);
+    Arc::make_mut(observed.object.as_mut().unwrap()).deleted = Some(at(0));
+    let plan = RevocationPlanner { list: &Revocations::default(), ca: &world.ca, now: at(0) }.plan(&observed);
+    assert_eq!(plan.steps, [CertificateStep::UpdateRevocationList]);
+}
+
+#[test]
+fn revocation_in_the_namespace_of_another_tenant_has_no_effect() {
+    let mut world = world(Eligibility::Admitted);
+    world.settle();
+    let (_, foreign) = super::member(1, Eligibility::Revoked, KeyOrigin::Agent);
+    world.deleted.record_deletion(&foreign.summary("bank"), at(1));
+    world.resources.members.insert(super::agent_key("bank", &foreign.agent), foreign);
+    assert_eq!(world.steps(), []);
+}

@@ -1,0 +1,76 @@
+//! What the controllers [`super::certificate_authority`] and [`super::agent_certificate`] read, and what they tell each
+//! other and the fleets.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use kube::Client;
+use tokio::sync::watch;
+
+use crate::{
+    agent_status::agent_cache::AgentCache,
+    certificates::{
+        ca::CertificateAuthority, certificate_cache::CertificateCache, config_maps::TrustedAuthorities,
+        metrics::CertificateMetrics, trust_store::TrustStore,
+    },
+    fleets::CatalogHandle,
+    kubernetes::{ObjectKey, WatchClient},
+};
+
+/// The context of both certificate controllers.
+pub struct CertificateContext {
+    /// The client for requests. It does not retry by itself.
+    pub client: Client,
+    /// The client for watches.
+    pub watches: WatchClient,
+    /// The operator's namespace.
+    pub namespace: String,
+    /// The value of `--cluster-name`, if it is set.
+    pub cluster: Option<String>,
+    /// The names in the server's certificate. `None` if the operator issues no server certificate.
+    pub server_names: Option<Vec<String>>,
+    /// All Agent objects.
+    pub agents: AgentCache,
+    /// All fleets.
+    pub catalog: Arc<CatalogHandle>,
+    /// The Secrets of all agent certificates.
+    pub certificates: CertificateCache,
+    /// The published CAs and revocations.
+    pub trust: TrustStore,
+    /// The metrics of both controllers.
+    pub metrics: CertificateMetrics,
+    /// The CA that signs. `None` until it is stored and published, and while its Secret is invalid.
+    pub ca: watch::Sender<Option<Arc<SigningCa>>>,
+    /// Tells the CA's controller that the revocation list lacks a certificate.
+    pub list_outdated: watch::Sender<()>,
+    /// What users must fix. The fleets show it in their conditions.
+    pub findings: watch::Sender<Findings>,
+}
+
+/// The CA that signs, together with all trusted CAs.
+#[derive(Debug)]
+pub struct SigningCa {
+    /// The CA that signs.
+    pub authority: CertificateAuthority,
+    /// All trusted CAs.
+    pub trusted: TrustedAuthorities,
+}
+
+/// What users must fix before certificates can be issued, as messages for conditions.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Findings {
+    /// What is wrong with the CA. Affects all fleets.
+    pub authority: Option<String>,
+    /// What is wrong with the issuer of each fleet.
+    pub fleets: BTreeMap<ObjectKey, String>,
+}
+
+impl CertificateContext {
+    /// Updates the findings. Notifies the receivers and returns `true` if they have changed.
+    pub(super) fn report<T>(&self, update: impl FnOnce(&mut Findings) -> T) -> bool {
+        self.findings.send_if_modified(|findings| {
+            let previous = findings.clone();
+            update(findings);
+            *findings != previous
+        })
+    }
+}
