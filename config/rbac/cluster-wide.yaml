@@ -79,7 +79,7 @@ rules:
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   verbs: [get, list, watch, create, update, delete]
-# The operator publishes the CA certificate and the revocation list in ConfigMaps.
+# The operator publishes the CA certificate, the revocation list and the owners of client CAs in ConfigMaps.
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [list, watch, create, update]

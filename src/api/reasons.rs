@@ -105,10 +105,10 @@ readiness_reasons! {
         /// The fleet lists the method Anonymous, but the operator does not
         /// permit it in this namespace. The fleet's other methods still work.
         AnonymousNotAllowed is Stalled => "Remove Anonymous from `spec.enrollment.methods`, or add the namespace to the operator's `--anonymous-namespaces`.",
-        /// A Secret in `spec.enrollment.clientCAs` does not exist, or contains
-        /// no CA certificate under `ca.crt`. Agents can still join with other
-        /// credentials.
-        ClientCaNotUsable is Reconciling => "Create the Secret with the CA certificate in PEM under `ca.crt`, or correct the reference.",
+        /// A Secret in `spec.enrollment.clientCAs` does not exist, contains no
+        /// CA certificate under `ca.crt`, or contains a CA that another
+        /// namespace named first. Agents can still join with other credentials.
+        ClientCaNotUsable is Reconciling => "Create the Secret with the CA certificate in PEM under `ca.crt`, or correct the reference. An admin can reassign a CA in the ConfigMap `opamp-client-cas`.",
         /// The issuer in `spec.enrollment.certificates` cannot issue
         /// certificates: the cluster does not serve its kind, or the issuer
         /// rejects requests. Members keep their certificates.

@@ -17,7 +17,8 @@ use crate::{
 };
 
 /// The result of an access decision.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum AccessOutcome {
     /// The agent was admitted.
     Granted,
@@ -28,21 +29,8 @@ pub enum AccessOutcome {
     /// The agent was given another `instance_uid`.
     Reidentified,
     /// The agent waits for manual approval.
+    #[strum(serialize = "pending")]
     PendingApproval,
-}
-
-impl AccessOutcome {
-    /// Returns the value of the field `outcome`.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Granted => "granted",
-            Self::Refused => "refused",
-            Self::Disconnected => "disconnected",
-            Self::Reidentified => "reidentified",
-            Self::PendingApproval => "pending",
-        }
-    }
 }
 
 /// An access decision, with all fields of its audit line.
@@ -74,7 +62,7 @@ fn write(access: &AccessDecision, count: u64) {
     let (namespace, fleet) = fleet.as_ref().map_or(("", ""), |(namespace, fleet)| (namespace, fleet));
     let identity = identity.as_ref().map(Identity::to_string).unwrap_or_default();
     let uid = uid.map(|uid| uid.to_string()).unwrap_or_default();
-    let outcome = outcome.as_str();
+    let outcome: &str = outcome.into();
     tracing::info!(target: "opamp_operator::audit", outcome, method, identity, namespace, fleet, uid, %remote, reason, count, "access");
 }
 

@@ -5,17 +5,17 @@ use std::{
     fmt,
     net::SocketAddr,
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use arc_swap::ArcSwap;
 use http::{HeaderMap, header::AUTHORIZATION};
 use jiff::Timestamp;
 use kube::Client;
-use opamp::{InstanceUid, time::Now};
+use opamp::time::Now;
 use opamp_server::{ConnectionRefusal, Peer};
 use parking_lot::Mutex;
-use rustls::DistinguishedName;
+use prometheus_client::registry::Registry;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
@@ -23,14 +23,11 @@ use super::{
     audit::AccessAuditLog,
     authorization_header::{PresentedCredential, read_credential},
     client_ca::ClientCas,
-    error::AuthenticationError,
+    error::{AuthenticationError, AuthenticationFailure},
     failure_limiter::FailureLimiter,
-    fleet_events::EVENT_INTERVAL,
     metrics::{AuthenticationMetrics, AuthenticationOutcome, Method},
-    refusal::AuthenticationFailure,
-    service_account::TokenReviewer,
+    service_account::{Claims, TokenReviewer, looks_like_jwt, parse_audience},
     static_credentials::{StaticCredentials, is_current},
-    token_claims::{Claims, looks_like_jwt, parse_audience},
 };
 use crate::{
     api::identity::Identity,
@@ -40,12 +37,13 @@ use crate::{
         trust_store::TrustStore,
     },
     fleets::{CatalogHandle, EnrollingClient},
-    kubernetes::{
-        ObjectKey,
-        events::{Publisher, Severity, Transition},
-    },
+    kubernetes::{ObjectKey, events::Publisher},
     log_limiter::{LogLimiter, MAX_KINDS},
 };
+
+/// Minimum time between two events on a fleet with the same reason. A client that sends an expired token a thousand
+/// times causes one event.
+const EVENT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// A snapshot of the credentials in Secrets.
 #[derive(Debug, Default)]
@@ -72,9 +70,8 @@ pub struct Authenticator {
     pub(super) metrics: AuthenticationMetrics,
     changed: watch::Sender<u64>,
     pub(super) synced: watch::Sender<bool>,
-    unusable_cas: watch::Sender<BTreeMap<ObjectKey, String>>,
-    /// The CA names sent to clients in the TLS handshake: always empty.
-    pub(super) no_hints: Arc<[DistinguishedName]>,
+    pub(super) unusable_cas: watch::Sender<BTreeMap<ObjectKey, String>>,
+    pub(super) named_cas: watch::Sender<BTreeSet<(KeyId, String)>>,
     /// The principal that all clients without a credential share.
     anonymous: Arc<Principal>,
 }
@@ -111,7 +108,7 @@ impl Authenticator {
             changed: watch::Sender::new(0),
             synced: watch::Sender::new(false),
             unusable_cas: watch::Sender::default(),
-            no_hints: Arc::new([]),
+            named_cas: watch::Sender::default(),
             anonymous: Arc::new(Principal::anonymous()),
         })
     }
@@ -142,22 +139,19 @@ impl Authenticator {
     /// agent presents the token again.
     #[must_use]
     pub fn is_valid(&self, principal: &Principal, now: Timestamp) -> bool {
-        match &principal.proof {
-            Proof::None => true,
+        let (identity, credentials) = (&principal.identity, self.credentials.load());
+        match (&principal.proof, identity) {
             // `principal.expires` may be outdated: the Secret defines the expiry and may have changed.
-            Proof::Secret { digest, .. } => self.credentials.load().secrets.contains(*digest, &principal.identity, now),
-            Proof::Certificate { issuer, serial } => {
-                is_current(principal, now) && self.is_trusted(principal, KeyId(*issuer), serial)
+            (Proof::Secret { digest, .. }, _) => credentials.secrets.contains(*digest, identity, now),
+            _ if !is_current(principal, now) => false,
+            (Proof::Certificate { issuer, .. }, Identity::ClientCa { namespace, fleet, .. }) => {
+                credentials.authorities.contains(namespace, fleet, KeyId(*issuer))
             }
-            Proof::TokenReview => is_current(principal, now),
+            (Proof::Certificate { issuer, serial }, _) => {
+                self.certificates.is_still_valid(&self.trust.snapshot(), identity, KeyId(*issuer), serial)
+            }
+            (Proof::None | Proof::TokenReview, _) => true,
         }
-    }
-
-    fn is_trusted(&self, principal: &Principal, issuer: KeyId, serial: &[u8]) -> bool {
-        if let Identity::ClientCa { namespace, fleet, .. } = &principal.identity {
-            return self.credentials.load().authorities.contains(namespace, fleet, issuer);
-        }
-        self.certificates.is_still_valid(&self.trust.snapshot(), &principal.identity, issuer, serial)
     }
 
     /// Returns a counter that increases when a credential that may have admitted agents was removed.
@@ -178,17 +172,15 @@ impl Authenticator {
         self.unusable_cas.subscribe()
     }
 
-    pub(super) fn set_unusable_cas(&self, unusable: BTreeMap<ObjectKey, String>) {
-        if *self.unusable_cas.borrow() != unusable {
-            self.unusable_cas.send_replace(unusable);
-        }
+    /// Returns the key of each CA that a fleet names, together with the fleet's namespace. Empty until all are loaded.
+    #[must_use]
+    pub(crate) fn named_cas(&self) -> watch::Receiver<BTreeSet<(KeyId, String)>> {
+        self.named_cas.subscribe()
     }
 
-    /// Reports to a fleet that an agent with an expired certificate has enrolled again with this identity.
-    pub fn report_reenrollment(&self, (namespace, fleet): (&str, &str), uid: InstanceUid, identity: &Identity) {
-        let note = format!("Agent {uid} enrolled again ({}) because its certificate had expired.", identity.method());
-        let event = Transition { severity: Severity::Normal, reason: "AgentReenrolled", note };
-        self.publish_event(namespace, fleet, event);
+    /// Registers the metrics of authentication.
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        self.metrics.register(registry);
     }
 
     /// Replaces the credentials from Secrets. If one of the previous credentials is no longer valid, all sessions are
@@ -221,8 +213,7 @@ impl Authenticator {
         now: Now,
     ) -> (Method, Result<Arc<Principal>, AuthenticationFailure>) {
         let chain = peer.certificates.as_deref().unwrap_or_default();
-        let first = chain.first().ok_or(ClientCertificateError::Missing);
-        let issued = first.and_then(|certificate| self.identify_issued_certificate(certificate, now.wall));
+        let issued = self.identify_issued_certificate(chain, now.wall);
         if let Ok(principal) = &issued
             && self.is_admitted(principal)
         {
@@ -239,8 +230,8 @@ impl Authenticator {
             Err(error) => (Method::Unknown, Err(error.into())),
             Ok(Some(credential)) => self.identify_by_authorization(&credential, peer.address, now).await,
             Ok(None) => {
-                let result = self.identify_by_certificate(chain, issued, now.wall);
-                (Method::ClientCertificate, result.map_err(AuthenticationFailure::from))
+                let result = issued.or_else(|error| self.try_client_cas(chain, error, now.wall));
+                (Method::ClientCertificate, result.map_err(|error| AuthenticationError::from(error).into()))
             }
         }
     }
@@ -249,9 +240,10 @@ impl Authenticator {
     /// uses.
     pub(super) fn identify_issued_certificate(
         &self,
-        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
         now: Timestamp,
     ) -> Result<Arc<Principal>, ClientCertificateError> {
+        let certificate = chain.first().ok_or(ClientCertificateError::Untrusted)?;
         let found = self.certificates.identify(&self.trust.snapshot(), certificate, now)?;
         Ok(Arc::new(Principal {
             proof: Proof::Certificate { issuer: found.issuer.0, serial: found.serial.as_bytes().into() },
@@ -261,38 +253,18 @@ impl Authenticator {
         }))
     }
 
-    /// Identifies the holder of a certificate from a CA that a fleet names.
-    pub(super) fn identify_by_client_ca(
+    /// Identifies the holder of a certificate from a CA that a fleet names. `error` says why it is not valid as an issued
+    /// certificate. An invalid certificate of a known issuer stays invalid, even if a fleet names that issuer.
+    pub(super) fn try_client_cas(
         &self,
         chain: &[CertificateDer<'_>],
+        error: ClientCertificateError,
         now: Timestamp,
-    ) -> Result<Principal, AuthenticationError> {
-        self.credentials.load().authorities.identify(chain, &self.trust.snapshot(), now)
-    }
-
-    /// Identifies the holder of a certificate chain. `issued` is the result of checking it as a certificate that the
-    /// operator issued. If the CA is known but the certificate is invalid, it is refused, even if a fleet names that CA.
-    fn identify_by_certificate(
-        &self,
-        chain: &[CertificateDer<'_>],
-        issued: Result<Arc<Principal>, ClientCertificateError>,
-        now: Timestamp,
-    ) -> Result<Arc<Principal>, AuthenticationError> {
-        match issued {
-            Ok(principal) => Ok(principal),
-            Err(
-                ClientCertificateError::Untrusted | ClientCertificateError::Malformed | ClientCertificateError::Missing,
-            ) => self.identify_by_client_ca(chain, now).map(Arc::new),
-            Err(ClientCertificateError::Expired) => Err(AuthenticationError::Expired),
-            Err(ClientCertificateError::Superseded) => Err(AuthenticationError::SupersededCertificate),
-            Err(ClientCertificateError::Revoked) => Err(AuthenticationError::RevokedCertificate),
-            Err(
-                ClientCertificateError::Usage
-                | ClientCertificateError::NotYetValid
-                | ClientCertificateError::AgentName
-                | ClientCertificateError::WrongCluster,
-            ) => Err(AuthenticationError::UntrustedCertificate),
+    ) -> Result<Arc<Principal>, ClientCertificateError> {
+        if error != ClientCertificateError::Untrusted {
+            return Err(error);
         }
+        self.credentials.load().authorities.identify(chain, &self.trust.snapshot(), now).map(Arc::new)
     }
 
     async fn identify_by_authorization(

@@ -1,18 +1,24 @@
 //! Events on fleets about single agents. Their rate is limited, however many agents there are.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::ObjectReference;
-use kube::Resource as _;
+use kube::runtime::reflector::ObjectRef;
+use opamp::InstanceUid;
 
-use super::Authenticator;
-use crate::{api::agent_fleet::AgentFleet, kubernetes::events::Transition};
-
-/// Minimum time between two events on a fleet with the same reason. A client that sends an expired token a thousand
-/// times causes one event.
-pub(super) const EVENT_INTERVAL: Duration = Duration::from_secs(300);
+use super::authenticator::Authenticator;
+use crate::{
+    api::{agent_fleet::AgentFleet, identity::Identity},
+    kubernetes::events::{Severity, Transition},
+};
 
 impl Authenticator {
+    /// Reports to a fleet that an agent with an expired certificate has enrolled again with this identity.
+    pub fn report_reenrollment(&self, (namespace, fleet): (&str, &str), uid: InstanceUid, identity: &Identity) {
+        let note = format!("Agent {uid} enrolled again ({}) because its certificate had expired.", identity.method());
+        let event = Transition { severity: Severity::Normal, reason: "AgentReenrolled", note };
+        self.publish_event(namespace, fleet, event);
+    }
+
     /// Publishes an event on a fleet, unless there was one with the same reason in the last five minutes.
     pub(super) fn publish_event(&self, namespace: &str, fleet: &str, event: Transition) {
         let Some(fleet) = self.catalog.load().fleet(namespace, fleet).map(Arc::clone) else { return };
@@ -20,15 +26,9 @@ impl Authenticator {
         if self.event_limiter.record(kind, &(), opamp_server::now().instant).is_none() {
             return;
         }
-        let about = ObjectReference {
-            api_version: Some(AgentFleet::api_version(&()).into_owned()),
-            kind: Some(AgentFleet::kind(&()).into_owned()),
-            namespace: Some(fleet.namespace.clone()),
-            name: Some(fleet.name.clone()),
-            uid: Some(fleet.uid.clone()),
-            ..ObjectReference::default()
-        };
+        let mut about = ObjectRef::<AgentFleet>::new(&fleet.name).within(&fleet.namespace);
+        about.extra.uid = Some(fleet.uid.clone());
         let publisher = self.publisher.clone();
-        tokio::spawn(async move { publisher.publish(&about, vec![event]).await });
+        tokio::spawn(async move { publisher.publish(&about.into(), vec![event]).await });
     }
 }

@@ -42,7 +42,6 @@ mod secret_watcher;
 mod service_account;
 mod static_credentials;
 mod tls;
-mod token_claims;
 
 #[cfg(test)]
 pub(crate) mod tests;

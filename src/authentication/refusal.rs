@@ -5,9 +5,9 @@ use std::{net::SocketAddr, time::Instant};
 use opamp_server::ConnectionRefusal;
 
 use super::{
-    Authenticator,
     audit::{AccessDecision, AccessOutcome},
-    error::AuthenticationError,
+    authenticator::Authenticator,
+    error::{AuthenticationError, AuthenticationFailure},
     metrics::{AuthenticationOutcome, Method},
 };
 use crate::{
@@ -15,18 +15,6 @@ use crate::{
     fleets::Catalog,
     kubernetes::events::{Severity, Transition},
 };
-
-/// Why authentication failed, and the identity if it is certain.
-pub(super) struct AuthenticationFailure {
-    pub error: AuthenticationError,
-    pub identity: Option<Identity>,
-}
-
-impl From<AuthenticationError> for AuthenticationFailure {
-    fn from(error: AuthenticationError) -> Self {
-        Self { error, identity: None }
-    }
-}
 
 impl Authenticator {
     /// Refuses a request. Counts the failure, logs it and reports it to the fleet.
@@ -65,10 +53,13 @@ impl Authenticator {
         now: Instant,
     ) {
         self.metrics.count(method, error.outcome());
-        let (method, reason) = (method.name(), error.reason());
+        let (method, reason): (&str, &str) = (method.into(), error.into());
         let fleet = identity.as_ref().and_then(bound_fleet);
         if let Some((namespace, fleet)) = &fleet {
-            let note = format!("An agent was refused ({method}): {error}.");
+            // With all other errors, the identity is unknown.
+            let is_expired = error == AuthenticationError::Expired;
+            let why = if is_expired { "the credential has expired" } else { "no fleet admits this identity" };
+            let note = format!("An agent was refused ({method}): {why}.");
             let event = Transition { severity: Severity::Warning, reason: "CredentialRefused", note };
             self.publish_event(namespace, fleet, event);
         }

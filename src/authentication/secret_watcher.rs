@@ -6,20 +6,16 @@ use std::{
     time::Duration,
 };
 
-use futures::{
-    StreamExt as _,
-    stream::{BoxStream, SelectAll},
-};
+use futures::{StreamExt as _, stream::BoxStream};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
-use kube::{Api, runtime::watcher::Event};
-use tokio::time::{MissedTickBehavior, interval};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use kube::runtime::watcher::Event;
+use tokio::time::interval;
+use tokio_stream::StreamMap;
 
 use super::{
-    Authenticator,
-    authenticator::CredentialSnapshot,
-    client_ca::{CaCertificates, CaSecretError, ClientCas, FleetCa, read_ca_certificates},
+    authenticator::{Authenticator, CredentialSnapshot},
+    client_ca::{CaCertificates, ClientCas, FleetCa, read_ca_certificates},
     metrics::Method,
     static_credentials::{StaticCredentialError, StaticCredentials, read_password, read_token},
 };
@@ -29,7 +25,8 @@ use crate::{
         enrollment::{ENROLLMENT_TOKEN_TYPE, EnrollmentMethod},
     },
     authentication::principal::Principal,
-    fleets::FleetEntry,
+    certificates::client_ca_owners::ClientCaOwners,
+    fleets::{Catalog, FleetEntry},
     kubernetes::{ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
 };
 
@@ -43,30 +40,19 @@ const MAX_CA_SECRETS: usize = 256;
 /// How often suppressed audit lines are written.
 const AUDIT_SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The events of the Secrets with CAs. `None` reports an error.
-type CaEvents = SelectAll<BoxStream<'static, (ObjectKey, Option<Event<Secret>>)>>;
 /// The holder of the credential in each Secret. `None` if the Secret is invalid.
 type KnownCredentials = ObjectCache<Option<Arc<Principal>>>;
 
 /// What is known about the Secrets with credentials.
 struct WatchedSecrets {
-    authenticator: Arc<Authenticator>,
-    watches: WatchClient,
     tokens: KnownCredentials,
     passwords: KnownCredentials,
-    /// The Secrets with CAs that fleets name.
-    authorities: BTreeMap<ObjectKey, WatchedCaSecret>,
-    /// Secrets that are not watched because of [`MAX_CA_SECRETS`].
-    unwatched: Vec<ObjectKey>,
+    /// One watch for each Secret with CAs that a fleet names.
+    ca_watches: StreamMap<ObjectKey, BoxStream<'static, Option<Secret>>>,
+    /// The content of these Secrets, once they are listed.
+    cas: BTreeMap<ObjectKey, CaCertificates>,
+    /// The conflicts between tokens or passwords that were logged.
     conflicts: BTreeSet<BTreeSet<String>>,
-}
-
-/// A Secret with CAs that a fleet names.
-struct WatchedCaSecret {
-    /// Stops the watch when no fleet names the Secret any more.
-    _watch: DropGuard,
-    /// Contains only this Secret, if it exists.
-    cache: ObjectCache<Result<CaCertificates, CaSecretError>>,
 }
 
 impl Authenticator {
@@ -77,139 +63,95 @@ impl Authenticator {
         let passwords = watch_config().fields(&format!("type={BASIC_TYPE}")).labels(FLEET_LABEL);
         let mut tokens = watches.watch_scope::<Secret>(&scope, &tokens).ready_chunks(MAX_EVENT_BATCH);
         let mut passwords = watches.watch_scope::<Secret>(&scope, &passwords).ready_chunks(MAX_EVENT_BATCH);
-        let mut authorities = CaEvents::new();
         let (mut fleets, mut synced) = (self.catalog.generation(), self.catalog.synced());
-        let mut trust = self.trust.subscribe_to_changes();
-        let mut sweep = interval(AUDIT_SWEEP_INTERVAL);
-        sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut secrets = WatchedSecrets::new(Arc::clone(&self), watches, &scope);
+        let (mut trust, mut sweep) = (self.trust.subscribe_to_changes(), interval(AUDIT_SWEEP_INTERVAL));
+        let mut secrets = WatchedSecrets {
+            tokens: ObjectCache::new(scope.parts()),
+            passwords: ObjectCache::new(scope.parts()),
+            ca_watches: StreamMap::new(),
+            cas: BTreeMap::new(),
+            conflicts: BTreeSet::new(),
+        };
+        // The trust store knows the owners of client CAs. Without them, a CA could admit agents to the wrong fleet.
+        self.trust.wait_until_synced().await;
         loop {
             tokio::select! {
                 Some(events) = tokens.next() => apply(&mut secrets.tokens, events, read_token),
                 Some(events) = passwords.next() => apply(&mut secrets.passwords, events, read_password),
-                Some((key, event)) = authorities.next() => secrets.apply_ca_event(&key, event),
+                Some((key, secret)) = secrets.ca_watches.next() => {
+                    secrets.cas.insert(key, read_ca_certificates(secret.as_ref()));
+                }
                 // The senders live as long as the process, so `changed` cannot fail.
                 Ok(()) = fleets.changed() => {}
                 Ok(()) = synced.changed() => {}
-                Ok(()) = trust.changed() => {
-                    self.recheck_sessions();
-                    continue;
-                }
+                Ok(()) = trust.changed() => self.recheck_sessions(),
                 _ = sweep.tick() => {
-                    let now = opamp_server::now().instant;
-                    self.audit_log.sweep(now);
-                    self.event_limiter.take_suppressed(now);
+                    self.audit_log.sweep(opamp_server::now().instant);
+                    self.event_limiter.take_suppressed(opamp_server::now().instant);
                     continue;
                 }
             }
-            secrets.publish(&mut authorities);
+            secrets.publish(&self, &watches);
         }
     }
 }
 
 impl WatchedSecrets {
-    fn new(authenticator: Arc<Authenticator>, watches: WatchClient, scope: &Scope) -> Self {
-        Self {
-            authenticator,
-            watches,
-            tokens: ObjectCache::new(scope.parts()),
-            passwords: ObjectCache::new(scope.parts()),
-            authorities: BTreeMap::new(),
-            unwatched: Vec::new(),
-            conflicts: BTreeSet::new(),
-        }
-    }
-
-    fn apply_ca_event(&mut self, key: &ObjectKey, event: Option<Event<Secret>>) {
-        let (Some(event), Some(watched)) = (event, self.authorities.get_mut(key)) else { return };
-        watched.cache.apply(&Some(key.namespace.clone()), event, |secret| {
-            let certificates = read_ca_certificates(&secret);
-            if let Err(error) = &certificates {
-                tracing::warn!(secret = %key, %error, "the Secret contains no usable CA certificate");
-            }
-            Some(certificates)
-        });
-    }
-
-    /// Watches the Secrets with CAs that fleets name now, and stops all other watches for CAs.
-    fn watch_authorities(&mut self, events: &mut CaEvents) {
-        let catalog = self.authenticator.catalog.load();
-        let (wanted, left_out) = apply_watch_limit(catalog.fleets().flat_map(|fleet| ca_secrets(fleet)).collect());
-        self.unwatched = left_out;
-        self.authorities.retain(|key, _| wanted.contains(key));
-        for key in wanted {
-            if self.authorities.contains_key(&key) {
-                continue;
-            }
-            let stop = CancellationToken::new();
-            let api: Api<Secret> = Api::namespaced(self.watches.client().clone(), &key.namespace);
-            let config = watch_config().fields(&format!("metadata.name={}", key.name));
-            let stream = self.watches.watch(api, config).take_until(stop.clone().cancelled_owned());
-            let secret = key.clone();
-            events.push(stream.map(move |event| (secret.clone(), event)).boxed());
-            let cache = ObjectCache::new([Some(key.namespace.clone())]);
-            self.authorities.insert(key, WatchedCaSecret { _watch: stop.drop_guard(), cache });
-        }
-    }
-
-    /// Publishes the credentials. Watches the Secrets with CAs first, because the credentials are not complete without
-    /// them.
-    fn publish(&mut self, events: &mut CaEvents) {
+    /// Passes the credentials to the authenticator.
+    fn publish(&mut self, authenticator: &Authenticator, watches: &WatchClient) {
         // Read before the fleets: otherwise the last fleets could arrive in between, and their CAs would be missed.
-        let has_fleets = *self.authenticator.catalog.synced().borrow();
-        self.watch_authorities(events);
-        let credentials = self.credentials();
-        let conflicts: BTreeSet<_> = credentials.secrets.conflicts().collect();
-        for identities in conflicts.difference(&self.conflicts) {
+        let has_fleets = *authenticator.catalog.synced().borrow();
+        let catalog = authenticator.catalog.load();
+        self.watch_cas(&catalog, watches);
+        let (cas, unusable) = self.fleet_cas(&catalog, &authenticator.trust.snapshot().client_ca_owners);
+        let named = cas.iter().map(|ca| (ca.issuer.fields.key, ca.fleet.namespace.clone())).collect();
+        let tokens: Vec<_> = self.tokens.iter().filter_map(|(_, holder)| holder.as_ref()).collect();
+        let passwords: Vec<_> = self.passwords.iter().filter_map(|(_, holder)| holder.as_ref()).collect();
+        authenticator.metrics.set_credentials(Method::EnrollmentToken, tokens.len());
+        authenticator.metrics.set_credentials(Method::Basic, passwords.len());
+        authenticator.metrics.set_credentials(Method::ClientCertificate, cas.len());
+        let (secrets, authorities) = (StaticCredentials::new(tokens.into_iter().chain(passwords)), ClientCas::new(cas));
+        let logged = std::mem::replace(&mut self.conflicts, secrets.conflicts().collect());
+        for identities in self.conflicts.difference(&logged) {
             tracing::warn!(
                 ?identities,
                 "several Secrets contain the same token or password but bind it to different fleets; ignoring all of them"
             );
         }
-        self.conflicts = conflicts;
-        self.authenticator.replace_credentials(credentials, Timestamp::now());
-        self.authenticator.set_unusable_cas(self.unusable_cas());
-        if has_fleets && self.is_complete() {
-            self.authenticator.synced.send_replace(true);
+        authenticator.replace_credentials(CredentialSnapshot { secrets, authorities }, Timestamp::now());
+        authenticator.unusable_cas.send_if_modified(|known| std::mem::replace(known, unusable) != *known);
+        let has_cas = has_fleets && self.ca_watches.keys().all(|key| self.cas.contains_key(key));
+        if *authenticator.synced.borrow() || has_cas && self.tokens.is_complete() && self.passwords.is_complete() {
+            authenticator.named_cas.send_if_modified(|known| std::mem::replace(known, named) != *known);
+            authenticator.synced.send_replace(true);
         }
     }
 
-    /// Returns the Secrets that contain no usable CA certificate. Leaves out those that are not yet listed.
-    fn unusable_cas(&self) -> BTreeMap<ObjectKey, String> {
-        let listed = self.authorities.iter().filter(|(_, watched)| watched.cache.is_complete());
-        let unusable = listed.filter_map(|(key, watched)| match watched.cache.get(key) {
-            Some(Ok(_)) => None,
-            Some(Err(error)) => Some((key, *error)),
-            None => Some((key, CaSecretError::NotFound)),
-        });
-        let left_out = self.unwatched.iter().map(|key| (key, CaSecretError::LimitReached(MAX_CA_SECRETS)));
-        unusable.chain(left_out).map(|(key, error)| (key.clone(), error.to_string())).collect()
-    }
-
-    fn credentials(&self) -> CredentialSnapshot {
-        let tokens: Vec<_> = self.tokens.iter().filter_map(|(_, holder)| holder.as_ref()).collect();
-        let passwords: Vec<_> = self.passwords.iter().filter_map(|(_, holder)| holder.as_ref()).collect();
-        let mut authorities = Vec::new();
-        for fleet in self.authenticator.catalog.load().fleets() {
-            let secrets = ca_secrets(fleet).filter_map(|key| self.authorities.get(&key)?.cache.get(&key));
-            authorities.extend(secrets.flatten().flatten().map(|authority| FleetCa {
-                created: fleet.created,
-                fleet: ObjectKey::new(&fleet.namespace, &fleet.name),
-                authority: Arc::clone(authority),
-            }));
+    /// Watches the Secrets with CAs that fleets name now, and stops all other watches for CAs.
+    fn watch_cas(&mut self, catalog: &Catalog, watches: &WatchClient) {
+        let (wanted, left_out) = apply_watch_limit(catalog.fleets().flat_map(|fleet| ca_secrets(fleet)).collect());
+        let mut open = std::mem::take(&mut self.ca_watches);
+        self.cas.retain(|key, _| open.contains_key(key) && wanted.contains(key));
+        for key in wanted {
+            self.ca_watches.insert(key.clone(), open.remove(&key).unwrap_or_else(|| watches.watch_object(&key)));
         }
-        let metrics = &self.authenticator.metrics;
-        metrics.set_credentials(Method::EnrollmentToken, tokens.len());
-        metrics.set_credentials(Method::Basic, passwords.len());
-        metrics.set_credentials(Method::ClientCertificate, authorities.len());
-        let secrets = StaticCredentials::new(tokens.into_iter().chain(passwords));
-        CredentialSnapshot { secrets, authorities: ClientCas::new(authorities) }
+        let why = format!("the limit of {MAX_CA_SECRETS} Secrets with CA certificates is reached");
+        self.cas.extend(left_out.into_iter().map(|key| (key, Err(why.clone()))));
     }
 
-    /// Returns whether all Secrets were listed at least once.
-    fn is_complete(&self) -> bool {
-        let has_secrets = self.tokens.is_complete() && self.passwords.is_complete();
-        has_secrets && self.authorities.values().all(|watched| watched.cache.is_complete())
+    /// Returns the CAs that the fleets can use, and the Secrets that users must fix.
+    fn fleet_cas(&self, catalog: &Catalog, owners: &ClientCaOwners) -> (Vec<FleetCa>, BTreeMap<ObjectKey, String>) {
+        let unusable = self.cas.iter().filter_map(|(key, read)| Some((key.clone(), read.clone().err()?)));
+        let (mut cas, mut unusable) = (Vec::new(), unusable.collect::<BTreeMap<_, _>>());
+        for (fleet, key) in catalog.fleets().flat_map(|fleet| ca_secrets(fleet).map(move |key| (fleet, key))) {
+            for issuer in self.cas.get(&key).into_iter().flatten().flatten().cloned() {
+                match owners.owned_since(issuer.fields.key, &fleet.namespace) {
+                    Ok(owned_since) => cas.push(FleetCa { owned_since, fleet: Arc::clone(fleet), issuer }),
+                    Err(why) => unusable.extend([(key.clone(), why)]),
+                }
+            }
+        }
+        (cas, unusable)
     }
 }
 

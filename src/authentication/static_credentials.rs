@@ -12,8 +12,7 @@ use kube::ResourceExt as _;
 
 use super::{
     authorization_header::{MAX_HEADER_LENGTH, PresentedCredential},
-    error::AuthenticationError,
-    refusal::AuthenticationFailure,
+    error::{AuthenticationError, AuthenticationFailure},
 };
 use crate::{
     api::{FLEET_LABEL, identity::Identity},
@@ -121,20 +120,13 @@ impl StaticCredentials {
         unknown: AuthenticationError,
         now: Timestamp,
     ) -> Result<Arc<Principal>, AuthenticationFailure> {
-        let expiry = |principal: &Principal| principal.expires.unwrap_or(Timestamp::MAX);
-        let mut best: Option<&Arc<Principal>> = None;
-        let mut failure = AuthenticationFailure::from(unknown);
-        for principal in self.matching(digest) {
-            if !is_current(principal, now) {
-                let identity = Some(principal.identity.clone());
-                failure = AuthenticationFailure { error: AuthenticationError::Expired, identity };
-            } else if best.is_some_and(|best| best.identity != principal.identity) {
-                return Err(AuthenticationError::Ambiguous.into());
-            } else if best.is_none_or(|best| expiry(principal) > expiry(best)) {
-                best = Some(principal);
-            }
+        let last = self.matching(digest).max_by_key(|it| it.expires.unwrap_or(Timestamp::MAX)).ok_or(unknown)?;
+        if !is_current(last, now) {
+            let identity = Some(last.identity.clone());
+            return Err(AuthenticationFailure { error: AuthenticationError::Expired, identity });
         }
-        best.cloned().ok_or(failure)
+        let is_ambiguous = self.matching(digest).any(|other| is_current(other, now) && other.identity != last.identity);
+        if is_ambiguous { Err(AuthenticationError::Ambiguous.into()) } else { Ok(Arc::clone(last)) }
     }
 
     /// Returns whether a Secret still contains this credential for this identity. A second Secret with the same text

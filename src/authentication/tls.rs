@@ -20,36 +20,26 @@ impl ClientCertificates for Authenticator {
         _: UnixTime,
     ) -> Result<(), CertificateFault> {
         let now = opamp_server::now();
-        let untrusted = AuthenticationError::UntrustedCertificate;
-        let (alert, error) = match self.identify_issued_certificate(end_entity, now.wall) {
-            Ok(_) | Err(ClientCertificateError::Expired | ClientCertificateError::Superseded) => return Ok(()),
-            Err(ClientCertificateError::Untrusted) => {
-                let chain = iter::once(end_entity).chain(intermediates).map(|it| it.clone().into_owned());
-                match self.identify_by_client_ca(&chain.collect::<Vec<_>>(), now.wall) {
-                    Ok(_) | Err(AuthenticationError::Expired) => return Ok(()),
-                    Err(error) => (CertificateFault::UnknownAuthority, error),
-                }
-            }
-            Err(ClientCertificateError::Revoked) => {
-                (CertificateFault::Revoked, AuthenticationError::RevokedCertificate)
-            }
-            Err(ClientCertificateError::NotYetValid) => (CertificateFault::NotYetValid, untrusted),
-            Err(ClientCertificateError::Usage) => (CertificateFault::WrongPurpose, untrusted),
-            Err(ClientCertificateError::AgentName | ClientCertificateError::WrongCluster) => {
-                (CertificateFault::Denied, untrusted)
-            }
-            Err(ClientCertificateError::Malformed | ClientCertificateError::Missing) => {
-                (CertificateFault::Unreadable, untrusted)
-            }
+        let chain: Vec<_> = iter::once(end_entity).chain(intermediates).map(|it| it.as_ref().into()).collect();
+        let issued = self.identify_issued_certificate(&chain, now.wall);
+        let Err(error) = issued.or_else(|error| self.try_client_cas(&chain, error, now.wall)) else { return Ok(()) };
+        let alert = match error {
+            ClientCertificateError::Expired | ClientCertificateError::Superseded => return Ok(()),
+            ClientCertificateError::Untrusted | ClientCertificateError::Ambiguous => CertificateFault::UnknownAuthority,
+            ClientCertificateError::Revoked => CertificateFault::Revoked,
+            ClientCertificateError::NotYetValid => CertificateFault::NotYetValid,
+            ClientCertificateError::Usage => CertificateFault::WrongPurpose,
+            ClientCertificateError::AgentName | ClientCertificateError::WrongCluster => CertificateFault::Denied,
+            ClientCertificateError::Malformed => CertificateFault::Unreadable,
         };
         // The client has not yet proved that it has the private key, so the failure does not count against its address.
-        self.record_refusal(Method::ClientCertificate, error.into(), remote, now.instant);
+        self.record_refusal(Method::ClientCertificate, AuthenticationError::from(error).into(), remote, now.instant);
         Err(alert)
     }
 
     /// Returns no CA names. The list would reveal which CAs the fleets of all tenants trust. Also, a client that
     /// follows the list would not present a certificate from an issuer that is not in it.
     fn authorities(&self) -> Arc<[DistinguishedName]> {
-        Arc::clone(&self.no_hints)
+        Arc::default()
     }
 }

@@ -1,55 +1,45 @@
 //! Verifies the client certificates of agents. One of the operator's CAs, active or previous, must have signed them
 //! directly.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
-use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, KeyUsage, anchor_from_trusted_cert};
+use webpki::{ALL_VERIFICATION_ALGS, Cert, EndEntityCert, Error, KeyUsage, anchor_from_trusted_cert};
 
 use super::{
     agent_name::AgentName,
     key::KeyId,
     serial::Serial,
-    x509::{CertificateFields, CertificateRole},
+    x509::{CertificateFields, CertificateRole, saturating_duration},
 };
 use crate::api::identity::Identity;
 
 /// `id-kp-clientAuth`, 1.3.6.1.5.5.7.3.2. A client certificate must have this extended key usage (RFC 5280 §4.2.1.12).
 const CLIENT_AUTHENTICATION: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
 
-/// Why a client certificate is rejected. For the log only; the client does not receive the reason.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+/// Why a client certificate is rejected.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ClientCertificateError {
-    /// The client sent no certificate.
-    #[error("the client sent no certificate")]
-    Missing,
+    /// Fleets of several namespaces have an equal right to the CA.
+    Ambiguous,
     /// The certificate cannot be parsed.
-    #[error("the certificate cannot be parsed")]
     Malformed,
     /// No trusted CA has signed the certificate, or the signature or an extension is invalid.
-    #[error("no trusted CA has signed the certificate")]
     Untrusted,
     /// The certificate is a CA certificate, or is not for client authentication.
-    #[error("the certificate is not a client certificate")]
     Usage,
     /// The certificate has expired.
-    #[error("the certificate has expired")]
     Expired,
     /// The certificate is not valid yet.
-    #[error("the certificate is not yet valid")]
     NotYetValid,
     /// The certificate does not name exactly one agent.
-    #[error("the certificate does not name exactly one agent")]
     AgentName,
     /// The certificate was issued in another cluster.
-    #[error("the certificate was issued in another cluster")]
     WrongCluster,
     /// The agent has connected with a newer certificate.
-    #[error("the agent has already connected with a newer certificate")]
     Superseded,
     /// The certificate was revoked.
-    #[error("the certificate has been revoked")]
     Revoked,
 }
 
@@ -68,10 +58,55 @@ pub struct VerifiedClientCertificate {
     pub not_after: Timestamp,
 }
 
+/// A CA whose client certificates are accepted.
 #[derive(Clone, Debug)]
-struct TrustedIssuer {
-    fields: CertificateFields,
-    anchor: TrustAnchor<'static>,
+pub struct TrustedIssuer {
+    /// The fields of its certificate.
+    pub fields: CertificateFields,
+    /// Its name and key.
+    pub anchor: TrustAnchor<'static>,
+}
+
+impl TrustedIssuer {
+    /// Parses a certificate. Returns `None` unless it belongs to a CA.
+    pub fn read(certificate: &CertificateDer<'_>) -> Option<Self> {
+        let fields = CertificateFields::read(certificate).ok().filter(|it| it.role == CertificateRole::Authority)?;
+        Some(Self { fields, anchor: anchor_from_trusted_cert(certificate).ok()?.to_owned() })
+    }
+
+    /// Verifies the path from the first certificate of a chain to this CA. Returns when the path expires.
+    pub fn verify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        usage: KeyUsage,
+        now: Timestamp,
+    ) -> Result<Timestamp, ClientCertificateError> {
+        // webpki ignores the validity periods of trust anchors.
+        let (first, others) =
+            chain.split_first().filter(|_| self.fields.is_valid_at(now)).ok_or(Error::UnknownIssuer)?;
+        let certificate = EndEntityCert::try_from(first).map_err(|_| ClientCertificateError::Malformed)?;
+        let time = UnixTime::since_unix_epoch(saturating_duration(Timestamp::UNIX_EPOCH, now));
+        let anchors = std::slice::from_ref(&self.anchor);
+        let path = certificate.verify_for_usage(ALL_VERIFICATION_ALGS, anchors, others, time, usage, None, None)?;
+        let path = path.intermediate_certificates().map(Cert::der).chain([certificate.der()]);
+        let expiries = path.filter_map(|der| CertificateFields::read(&der).ok()).map(|fields| fields.not_after);
+        // webpki accepts a certificate until the end of the second in which it expires. Without this check, the
+        // operator would accept the client and disconnect it at once.
+        let expires = expiries.fold(self.fields.not_after, Timestamp::min);
+        if now < expires { Ok(expires) } else { Err(ClientCertificateError::Expired) }
+    }
+}
+
+impl From<Error> for ClientCertificateError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::CertExpired { .. } => Self::Expired,
+            Error::CertNotValidYet { .. } => Self::NotYetValid,
+            Error::RequiredEkuNotFoundContext(_) | Error::CaUsedAsEndEntity => Self::Usage,
+            // An external enum with a variant for each error in the encoding or the path.
+            _ => Self::Untrusted,
+        }
+    }
 }
 
 /// The CAs whose client certificates are accepted.
@@ -83,13 +118,8 @@ pub struct ClientVerifier {
 impl ClientVerifier {
     /// Trusts the CA certificates that have one of these keys. Ignores all others, and those that cannot be parsed.
     pub fn new(certificates: &[CertificateDer<'static>], keys: &BTreeSet<KeyId>) -> Self {
-        let anchor = |certificate: &CertificateDer<'static>| {
-            let fields = CertificateFields::read(certificate).ok()?;
-            let is_issuer = fields.role == CertificateRole::Authority && keys.contains(&fields.key);
-            let anchor = anchor_from_trusted_cert(certificate).ok().filter(|_| is_issuer)?.to_owned();
-            Some(TrustedIssuer { fields, anchor })
-        };
-        Self { anchors: certificates.iter().filter_map(anchor).collect() }
+        let anchors = certificates.iter().filter_map(TrustedIssuer::read);
+        Self { anchors: anchors.filter(|anchor| keys.contains(&anchor.fields.key)).collect() }
     }
 
     /// Returns the keys of the CAs.
@@ -109,11 +139,6 @@ impl ClientVerifier {
     ) -> Result<VerifiedClientCertificate, ClientCertificateError> {
         let fields = CertificateFields::read(certificate).map_err(|_| ClientCertificateError::Malformed)?;
         let issuer = self.issuer(certificate, now)?;
-        // webpki accepts the certificate until the end of the second in which it expires. Without this check, the
-        // operator would accept the client and disconnect it at once.
-        if fields.not_after <= now {
-            return Err(ClientCertificateError::Expired);
-        }
         let Ok([name]) = <[String; 1]>::try_from(fields.uris) else { return Err(ClientCertificateError::AgentName) };
         let name = AgentName::parse(&name).ok_or(ClientCertificateError::AgentName)?;
         if name.cluster != cluster {
@@ -123,26 +148,14 @@ impl ClientVerifier {
         Ok(VerifiedClientCertificate { identity: name.identity(), issuer, serial, not_before, not_after })
     }
 
+    /// Returns the key of the CA that has signed the certificate.
     fn issuer(&self, certificate: &CertificateDer<'_>, now: Timestamp) -> Result<KeyId, ClientCertificateError> {
-        let seconds = u64::try_from(now.as_second()).unwrap_or_default();
-        let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-        let certificate = EndEntityCert::try_from(certificate).map_err(|_| ClientCertificateError::Malformed)?;
-        // webpki ignores the validity periods of trust anchors, so expired CAs are skipped here. Each CA is tried
-        // separately, to learn which of them has signed.
         let mut last = ClientCertificateError::Untrusted;
-        for TrustedIssuer { fields, anchor } in self.anchors.iter().filter(|anchor| anchor.fields.is_valid_at(now)) {
-            let anchors = std::slice::from_ref(anchor);
-            let usage = KeyUsage::required(CLIENT_AUTHENTICATION);
-            match certificate.verify_for_usage(ALL_VERIFICATION_ALGS, anchors, &[], time, usage, None, None) {
-                Ok(_) => return Ok(fields.key),
-                Err(webpki::Error::UnknownIssuer) => {}
-                Err(webpki::Error::CertExpired { .. }) => last = ClientCertificateError::Expired,
-                Err(webpki::Error::CertNotValidYet { .. }) => last = ClientCertificateError::NotYetValid,
-                Err(webpki::Error::RequiredEkuNotFoundContext(_) | webpki::Error::CaUsedAsEndEntity) => {
-                    last = ClientCertificateError::Usage;
-                }
-                // An external enum with a variant for each error in the encoding or the path.
-                Err(_) => last = ClientCertificateError::Untrusted,
+        for anchor in &self.anchors {
+            match anchor.verify(std::slice::from_ref(certificate), KeyUsage::required(CLIENT_AUTHENTICATION), now) {
+                Ok(_) => return Ok(anchor.fields.key),
+                Err(ClientCertificateError::Untrusted) => {}
+                Err(error) => last = error,
             }
         }
         Err(last)

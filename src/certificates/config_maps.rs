@@ -1,10 +1,10 @@
 //! The ConfigMaps by which the leader publishes the trusted CAs and the revoked certificates to all replicas. They
 //! contain no secrets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use k8s_openapi::{api::core::v1::ConfigMap, apimachinery::pkg::apis::meta::v1::ObjectMeta};
+use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt as _;
 use rustls_pki_types::CertificateDer;
 
@@ -12,6 +12,7 @@ use super::{
     CA_KEY,
     agent_name::is_plain,
     key::KeyId,
+    metadata,
     pem::{PemError, read_certificates, write_certificates},
     revocation_list::Revocations,
 };
@@ -33,7 +34,6 @@ pub const ISSUERS_ANNOTATION: &str = "opamp.dev/issuers";
 const NUMBER_ANNOTATION: &str = "opamp.dev/crl-number";
 const SIGNED_AT_ANNOTATION: &str = "opamp.dev/crl-signed-at";
 const SIGNED_BY_ANNOTATION: &str = "opamp.dev/crl-signed-by";
-pub(crate) const MANAGED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/managed-by", "opamp-operator");
 
 /// Why a ConfigMap of the operator cannot be parsed.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -65,7 +65,7 @@ impl TrustedAuthorities {
     pub fn to_config_map(&self, namespace: &str) -> ConfigMap {
         let annotations = [(CLUSTER_ANNOTATION, self.cluster.clone()), (ISSUERS_ANNOTATION, write_keys(&self.issuers))];
         let data = [(CA_KEY, write_certificates(&self.bundle))];
-        config_map(CA_NAME, namespace, annotations, data)
+        config_map(CA_NAME, namespace, &annotations, &data)
     }
 
     /// Parses a ConfigMap that [`Self::to_config_map`] has created.
@@ -102,7 +102,7 @@ impl PublishedRevocations {
             (SIGNED_BY_ANNOTATION, self.signed_by.to_string()),
         ];
         let data = [(LIST_KEY, self.list.clone()), (REVOKED_KEY, self.revocations.to_text())];
-        config_map(REVOCATIONS_NAME, namespace, annotations, data)
+        config_map(REVOCATIONS_NAME, namespace, &annotations, &data)
     }
 
     /// Parses a ConfigMap that [`Self::to_config_map`] has created.
@@ -139,25 +139,10 @@ fn value<'a>(config_map: &'a ConfigMap, key: &str) -> &'a str {
     config_map.data.as_ref().and_then(|data| data.get(key)).map(String::as_str).unwrap_or_default()
 }
 
-fn config_map<const A: usize, const D: usize>(
-    name: &str,
-    namespace: &str,
-    annotations: [(&str, String); A],
-    data: [(&str, String); D],
-) -> ConfigMap {
-    let owned = |(key, value): (&str, String)| (key.to_owned(), value);
-    let (label, ours) = MANAGED_BY_LABEL;
-    ConfigMap {
-        metadata: ObjectMeta {
-            name: Some(name.into()),
-            namespace: Some(namespace.into()),
-            labels: Some(BTreeMap::from([(label.into(), ours.into())])),
-            annotations: Some(annotations.into_iter().map(owned).collect()),
-            ..ObjectMeta::default()
-        },
-        data: Some(data.into_iter().map(owned).collect()),
-        ..ConfigMap::default()
-    }
+/// Returns a ConfigMap of the operator.
+pub fn config_map(name: &str, namespace: &str, annotations: &[(&str, String)], data: &[(&str, String)]) -> ConfigMap {
+    let data = Some(data.iter().map(|(key, value)| ((*key).into(), value.clone())).collect());
+    ConfigMap { metadata: metadata(name, namespace, annotations), data, ..ConfigMap::default() }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! | [`ca`], [`key`], [`serial`], [`agent_name`], [`server_names`] | issue certificates |
 //! | [`client_verifier`], [`x509`], [`pem`] | parse and verify certificates |
 //! | [`revocation_list`], [`issuance_policy`] | revoked certificates, and renewal times |
-//! | [`certificate_secret`], [`config_maps`] | read and write stored objects |
+//! | [`certificate_secret`], [`config_maps`], [`client_ca_owners`] | read and write stored objects |
 //! | [`trust_store`], [`certificate_cache`], [`csr_submission`] | in every replica: trust, offers, submission of CSRs |
 //! | [`audit`], [`metrics`] | audit log and metrics |
 //!
@@ -22,6 +22,7 @@ pub(crate) mod audit;
 pub(crate) mod ca;
 pub mod certificate_cache;
 pub(crate) mod certificate_secret;
+pub(crate) mod client_ca_owners;
 pub(crate) mod client_verifier;
 pub(crate) mod config_maps;
 pub(crate) mod csr;
@@ -38,7 +39,7 @@ pub mod trust_store;
 pub(crate) mod x509;
 
 use k8s_openapi::{ByteString, api::core::v1::Secret};
-use kube::api::PostParams;
+use kube::api::{ObjectMeta, PostParams};
 
 use crate::{api::FIELD_MANAGER, kubernetes::RequestError};
 
@@ -77,4 +78,17 @@ pub(crate) fn tls_secret(found: Option<Secret>, name: &str, values: &[(&str, &st
     secret.metadata.name = Some(name.into());
     secret.data.get_or_insert_default().extend(values.iter().map(|&(key, text)| (key.into(), ByteString(text.into()))));
     secret
+}
+
+/// Returns the metadata of a new object of the operator.
+fn metadata(name: &str, namespace: &str, annotations: &[(&str, String)]) -> ObjectMeta {
+    let labels = Some([("app.kubernetes.io/managed-by".into(), "opamp-operator".into())].into());
+    let annotations = Some(annotations.iter().map(|(key, value)| ((*key).into(), value.clone())).collect());
+    ObjectMeta {
+        name: Some(name.into()),
+        namespace: Some(namespace.into()),
+        labels,
+        annotations,
+        ..ObjectMeta::default()
+    }
 }

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use super::{
     ca::BACKDATED,
+    client_ca_owners::{ClientCaOwners, OWNERS_NAME},
     client_verifier::{ClientCertificateError, ClientVerifier, VerifiedClientCertificate},
     config_maps::{CA_NAME, PublishedError, PublishedRevocations, REVOCATIONS_NAME, TrustedAuthorities},
     key::KeyId,
@@ -26,7 +27,7 @@ use crate::{
 };
 
 /// The names of the watched ConfigMaps.
-const OBJECTS: [&str; 2] = [CA_NAME, REVOCATIONS_NAME];
+const OBJECTS: [&str; 3] = [CA_NAME, OWNERS_NAME, REVOCATIONS_NAME];
 
 /// The trusted CAs and the revocations at one moment.
 #[derive(Clone, Debug, Default)]
@@ -36,6 +37,7 @@ pub struct TrustSnapshot {
     /// The CAs in PEM. The offers of all agents share the text.
     bundle: Option<Arc<str>>,
     revocations: Option<Arc<PublishedRevocations>>,
+    pub(crate) client_ca_owners: ClientCaOwners,
 }
 
 impl TrustSnapshot {
@@ -48,6 +50,7 @@ impl TrustSnapshot {
                 self.bundle = Some(write_certificates(&authorities.bundle).into());
             }
             REVOCATIONS_NAME => self.revocations = Some(Arc::new(PublishedRevocations::read(config_map)?)),
+            OWNERS_NAME => self.client_ca_owners = ClientCaOwners(config_map.data.clone().unwrap_or_default()),
             _ => {}
         }
         Ok(self)
@@ -184,6 +187,11 @@ mod tests {
     };
 
     impl TrustStore {
+        /// Returns a store that has found none of its ConfigMaps.
+        pub(crate) fn empty() -> Self {
+            Self { known: watch::Sender::new(OBJECTS.into()), ..Self::default() }
+        }
+
         /// Processes a ConfigMap as if a watch had delivered it.
         pub(crate) fn apply(&self, config_map: &ConfigMap) {
             for name in OBJECTS.into_iter().filter(|name| *name == config_map.name_any()) {

@@ -1,7 +1,10 @@
 //! What the controllers [`super::certificate_authority`] and [`super::agent_certificate`] read, and what they tell each
 //! other and the fleets.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use kube::Client;
 use tokio::sync::watch;
@@ -9,7 +12,7 @@ use tokio::sync::watch;
 use crate::{
     agent_status::agent_cache::AgentCache,
     certificates::{
-        ca::CertificateAuthority, certificate_cache::CertificateCache, config_maps::TrustedAuthorities,
+        ca::CertificateAuthority, certificate_cache::CertificateCache, config_maps::TrustedAuthorities, key::KeyId,
         metrics::CertificateMetrics, trust_store::TrustStore,
     },
     fleets::CatalogHandle,
@@ -36,6 +39,8 @@ pub struct CertificateContext {
     pub certificates: CertificateCache,
     /// The published CAs and revocations.
     pub trust: TrustStore,
+    /// The key of each client CA that a fleet names, together with the fleet's namespace.
+    pub named_cas: watch::Receiver<BTreeSet<(KeyId, String)>>,
     /// The metrics of both controllers.
     pub metrics: CertificateMetrics,
     /// The CA that signs. `None` until it is stored and published, and while its Secret is invalid.

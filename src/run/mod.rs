@@ -313,6 +313,7 @@ impl ServingParts {
                 certificates: self.certificates.clone(),
                 trust: self.trust.clone(),
                 metrics: certificates::metrics::CertificateMetrics::register(metrics),
+                named_cas: self.authenticator.named_cas(),
                 ca: watch::Sender::default(),
                 list_outdated: watch::Sender::default(),
                 findings: watch::Sender::default(),

@@ -30,7 +30,10 @@ async fn authenticator(config: &Config, fleets: Vec<Arc<FleetEntry>>, stop: &Can
     let publisher = Publisher::new(client.clone(), "replica");
     let catalog = CatalogHandle::fixed(fleets, Policy::default());
     let certificates = CertificateCache::new(&Scope::All);
-    let authenticator = Authenticator::new(client, publisher, catalog, TrustStore::new(), certificates);
+    let trust = TrustStore::new();
+    let load_trust = trust.clone().run(WatchClient::new(config).unwrap(), "default".into());
+    tokio::spawn(stop.clone().run_until_cancelled_owned(load_trust));
+    let authenticator = Authenticator::new(client, publisher, catalog, trust, certificates);
     let run = Arc::clone(&authenticator).run(WatchClient::new(config).unwrap(), Scope::All);
     tokio::spawn(stop.clone().run_until_cancelled_owned(run));
     authenticator.synced().wait_for(|synced| *synced).await.unwrap();

@@ -329,7 +329,7 @@ async fn expired_certificates_do_not_count_as_authentication_failures() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejects_certificates_of_a_ca_that_two_namespaces_reference() {
+async fn rejects_certificates_of_a_ca_that_two_namespaces_name_at_once() {
     let corporate = Ca::new("corporate");
     let names = json!({"clientCAs": [{"secretRef": {"name": "ca"}}]});
     let ca = |namespace: &str| secret(namespace, "ca", "Opaque", &json!({}), &json!({"ca.crt": corporate.pem}));

@@ -3,6 +3,7 @@
 mod api_server;
 mod attacks;
 mod certificates;
+mod client_cas;
 mod reviews;
 mod sessions;
 
@@ -21,7 +22,7 @@ use tracing::{
 };
 
 use self::api_server::ApiServer;
-use super::{Authenticator, token_claims::tests::token as jwt};
+use super::{Authenticator, service_account::tests::token as jwt};
 use crate::{
     api::agent_fleet::AgentFleet,
     authentication::principal::Principal,
@@ -69,7 +70,7 @@ impl TestAuthenticator {
         secrets.into_iter().for_each(|secret| server.put(secret));
         let anonymous = AnonymousNamespaces::from_iter(["open".to_owned()]);
         let catalog = CatalogHandle::fixed(fleets, Policy { anonymous, ..Policy::default() });
-        let trust = TrustStore::new();
+        let trust = TrustStore::empty();
         let publisher = Publisher::new(server.client(), "replica");
         let certificates = CertificateCache::new(&Scope::All);
         let authenticator =

@@ -16,7 +16,7 @@ use crate::authentication::{audit::AccessOutcome, tests::CapturedLog};
 const SHORT: [&str; 3] = ["outcome", "fleet", "reason"];
 
 fn audit_line(outcome: AccessOutcome, rest: &str) -> String {
-    format!("{} {rest}", outcome.as_str())
+    format!("{} {rest}", <&str>::from(outcome))
 }
 
 #[tokio::test(start_paused = true)]

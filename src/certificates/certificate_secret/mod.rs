@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
-use k8s_openapi::{ByteString, api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
+use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::ResourceExt as _;
 use opamp::InstanceUid;
 use serde_json::{Value, json};
@@ -21,9 +21,9 @@ use super::{
     CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
     agent_name::{AgentName, is_plain},
     ca::Issued,
-    config_maps::MANAGED_BY_LABEL,
     csr::CertificateRequest,
     key::{KeyId, PrivateKey},
+    metadata,
     pem::{read_certificates, write_certificates},
     serial::Serial,
 };
@@ -318,52 +318,31 @@ impl CertificateHolder {
 
     /// Returns the Secret by which a replica submits the CSR of an agent to the leader.
     pub fn request_secret(&self, request: &CertificateRequest) -> Secret {
-        self.secret(&request.key().id(), [(REQUEST_KEY, request.pem())], [])
+        self.secret(&request.key().id(), &[(REQUEST_KEY, request.pem())], &[])
     }
 
     /// Returns the Secret of a certificate that the operator's CA has signed for a key that the operator generated.
     pub fn issued_secret(&self, key: &PrivateKey, id: &KeyId, issued: &Issued) -> Secret {
-        let values = [
-            (PRIVATE_KEY, key.expose().as_bytes()),
-            (CERTIFICATE_KEY, issued.chain.as_bytes()),
-            (CA_KEY, issued.ca.as_bytes()),
-        ];
-        let annotations = [
-            (SERIAL_ANNOTATION, issued.serial.to_string()),
-            (NOT_AFTER_ANNOTATION, issued.not_after.to_string()),
-            (ISSUER_ANNOTATION, Signer::Operator.label().to_owned()),
-        ];
-        self.secret(id, values, annotations)
+        let values = [(PRIVATE_KEY, key.expose()), (CERTIFICATE_KEY, &issued.chain), (CA_KEY, &issued.ca)];
+        self.secret(
+            id,
+            &values.map(|(key, text)| (key, text.as_bytes())),
+            &issued_annotations(issued, Signer::Operator),
+        )
     }
 
     /// Returns the Secret of a key that the operator generated and that an external issuer must certify.
     pub fn external_request_secret(&self, key: &PrivateKey, request: &CertificateRequest) -> Secret {
         let values = [(PRIVATE_KEY, key.expose().as_bytes()), (REQUEST_KEY, request.pem())];
-        self.secret(&request.key().id(), values, [])
+        self.secret(&request.key().id(), &values, &[])
     }
 
-    fn secret<const D: usize, const A: usize>(
-        &self,
-        key: &KeyId,
-        data: [(&str, &[u8]); D],
-        annotations: [(&str, String); A],
-    ) -> Secret {
-        let (label, ours) = MANAGED_BY_LABEL;
-        let labels =
-            [(AGENT_LABEL, self.agent.to_string()), (FLEET_LABEL, self.fleet.clone()), (label, ours.to_owned())];
-        let owned = |(key, value): (&str, String)| (key.to_owned(), value);
-        Secret {
-            metadata: ObjectMeta {
-                name: Some(secret_name(&self.agent, key)),
-                namespace: Some(self.namespace.clone()),
-                labels: Some(labels.into_iter().map(owned).collect()),
-                annotations: Some(annotations.into_iter().map(owned).collect()),
-                ..ObjectMeta::default()
-            },
-            type_: Some(AGENT_CERTIFICATE_TYPE.into()),
-            data: Some(data.into_iter().map(|(key, value)| (key.into(), ByteString(value.to_vec()))).collect()),
-            ..Secret::default()
-        }
+    fn secret(&self, key: &KeyId, values: &[(&str, &[u8])], annotations: &[(&str, String)]) -> Secret {
+        let mut metadata = metadata(&secret_name(&self.agent, key), &self.namespace, annotations);
+        let labels = [(AGENT_LABEL.into(), self.agent.to_string()), (FLEET_LABEL.into(), self.fleet.clone())];
+        metadata.labels.get_or_insert_default().extend(labels);
+        let data = Some(values.iter().map(|&(key, value)| (key.into(), ByteString(value.into()))).collect());
+        Secret { metadata, type_: Some(AGENT_CERTIFICATE_TYPE.into()), data, ..Secret::default() }
     }
 }
 
@@ -380,15 +359,9 @@ impl AgentCertificate {
         if let Some(bundle) = self.issued.as_ref().filter(|bundle| bundle.previous.is_none()) {
             data[PREVIOUS_CERTIFICATE_KEY] = STANDARD.encode(previous_pem(bundle)).into();
         }
-        let annotations = json!({
-            SERIAL_ANNOTATION: issued.serial.to_string(),
-            NOT_AFTER_ANNOTATION: issued.not_after.to_string(),
-            ISSUER_ANNOTATION: signer.label(),
-            REFUSED_ANNOTATION: null,
-            REFUSED_AT_ANNOTATION: null,
-            ATTEMPT_ANNOTATION: null,
-            RENEW_ANNOTATION: null,
-        });
+        let removed = [REFUSED_ANNOTATION, REFUSED_AT_ANNOTATION, ATTEMPT_ANNOTATION, RENEW_ANNOTATION];
+        let added = issued_annotations(issued, signer).map(|(name, value)| (name, Some(value)));
+        let annotations = removed.map(|name| (name, None)).into_iter().chain(added).collect();
         self.patch(&annotations, &data)
     }
 
@@ -427,4 +400,9 @@ impl AgentCertificate {
 fn previous_pem(bundle: &IssuedCertificateBundle) -> String {
     let first = |pem: &str| read_certificates(pem.as_bytes()).ok().and_then(|all| all.into_iter().next());
     write_certificates([first(&bundle.chain), first(&bundle.ca)].iter().flatten())
+}
+
+fn issued_annotations(issued: &Issued, signer: Signer) -> [(&'static str, String); 3] {
+    let (serial, not_after) = (issued.serial.to_string(), issued.not_after.to_string());
+    [(SERIAL_ANNOTATION, serial), (NOT_AFTER_ANNOTATION, not_after), (ISSUER_ANNOTATION, signer.label().into())]
 }

@@ -6,6 +6,7 @@
 //! | ConfigMap `opamp-ca` | the trusted CAs, for all replicas | [`plan`] |
 //! | Secret `opamp-server-tls` | the certificate of the OpAMP port | [`server_certificate`] |
 //! | ConfigMap `opamp-crl` | the revocation list | [`plan`] |
+//! | ConfigMap `opamp-client-cas` | the owner of each client CA | [`crate::certificates::client_ca_owners`] |
 
 pub(super) mod plan;
 mod reconcile;

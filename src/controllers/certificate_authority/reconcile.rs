@@ -21,7 +21,8 @@ use super::{
 use crate::{
     certificates::{
         ca::AuthorityError,
-        config_maps::{CA_NAME, PublishedRevocations, REVOCATIONS_NAME, TrustedAuthorities},
+        client_ca_owners::{ClientCaOwners, OWNERS_NAME},
+        config_maps::{CA_NAME, PublishedRevocations, REVOCATIONS_NAME, TrustedAuthorities, config_map},
         post_parameters,
     },
     controllers::{
@@ -62,10 +63,15 @@ pub(in crate::controllers) async fn run(context: &CertificateContext) {
         context.watches.watch_object::<Secret>(&key(SERVER_NAME)).map(drop).boxed(),
         // The trust store watches the ConfigMaps.
         WatchStream::new(context.trust.subscribe_to_changes()).map(drop).boxed(),
+        WatchStream::new(context.named_cas.clone()).map(drop).boxed(),
         WatchStream::new(context.list_outdated.subscribe()).boxed(),
     ]);
     let reconciler = &CaReconciler { context, requests: ApiRequests::new(WRITE_LIMITS) };
-    keyed_controller::run(triggers, |()| async move { Some(report(reconciler.reconcile().await, context)) }).await;
+    let reconcile = |()| async move {
+        let (ca, owners) = tokio::join!(reconciler.reconcile(), reconciler.reconcile_client_ca_owners());
+        Some(report(ca.and(owners), context))
+    };
+    keyed_controller::run(triggers, reconcile).await;
 }
 
 /// Reports the result of a reconcile. Returns when to reconcile again.
@@ -157,6 +163,16 @@ impl CaReconciler<'_> {
         }
         self.context.metrics.revoked.set(list.revocations.count().try_into().unwrap_or(i64::MAX));
         self.publish(list.to_config_map(&self.context.namespace), found).await
+    }
+
+    async fn reconcile_client_ca_owners(&self) -> Result<(), CaReconcileError> {
+        let found: Option<ConfigMap> = self.get(OWNERS_NAME).await?;
+        let stored = found.as_ref().map(|found| ClientCaOwners(found.data.clone().unwrap_or_default()));
+        let mut owners = stored.unwrap_or_else(|| self.context.trust.snapshot().client_ca_owners.clone());
+        owners.record(&self.context.named_cas.borrow(), Timestamp::now());
+        // Without entries, no ConfigMap is created.
+        let data = Some(owners.0).filter(|data| !data.is_empty());
+        self.publish(ConfigMap { data, ..config_map(OWNERS_NAME, &self.context.namespace, &[], &[]) }, found).await
     }
 
     /// Writes a ConfigMap, unless `found` has the same content.

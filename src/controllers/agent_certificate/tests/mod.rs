@@ -1,6 +1,7 @@
 //! Tests of both certificate controllers, and the agents and fleets that they share.
 
 mod api_server;
+mod client_ca_owners;
 mod cluster;
 mod controller;
 mod convergence;
@@ -176,6 +177,7 @@ impl CertificateContext {
             certificates: CertificateCache::new(&Scope::All),
             trust: TrustStore::new(),
             metrics: CertificateMetrics::default(),
+            named_cas: watch::Sender::default().subscribe(),
             ca: watch::Sender::default(),
             list_outdated: watch::Sender::default(),
             findings: watch::Sender::default(),

@@ -1,0 +1,61 @@
+//! Tests that a tenant gains nothing by naming the client CA of another tenant.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{TestAuthenticator, certificates::Ca, fleet, secret, visitor};
+use crate::{
+    certificates::{client_ca_owners::OWNERS_NAME, config_maps::config_map, tests::at},
+    kubernetes::ObjectKey,
+};
+
+/// Starts with a Secret in `telemetry` and one in `bank`, which no fleet names yet.
+async fn bench(telemetry: &Ca, bank: &Ca) -> TestAuthenticator {
+    let secret = |namespace, ca: &Ca| secret(namespace, "ca", "Opaque", &json!({}), &json!({"ca.crt": ca.pem}));
+    TestAuthenticator::new(Vec::new(), vec![secret("telemetry", telemetry), secret("bank", bank)]).await
+}
+
+/// Lets the fleets of these namespaces name their Secrets. Then records the owners, as the leader does.
+async fn name_cas(bench: &TestAuthenticator, namespaces: &[&str], second: i64) {
+    let enrollment = json!({"clientCAs": [{"secretRef": {"name": "ca"}}]});
+    bench.catalog.publish(namespaces.iter().map(|namespace| fleet(namespace, namespace, &enrollment)).collect());
+    sleep(Duration::from_secs(1)).await;
+    let mut owners = bench.trust.snapshot().client_ca_owners.clone();
+    owners.record(&bench.authenticator.named_cas().borrow(), at(second));
+    bench.trust.apply(&ConfigMap { data: Some(owners.0), ..config_map(OWNERS_NAME, "opamp-system", &[], &[]) });
+    sleep(Duration::from_secs(1)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_namespace_that_names_a_ca_neither_blocks_nor_takes_its_agents() {
+    let root = Ca::new("root");
+    let intermediate = root.below("intermediate");
+    let agent = visitor().with(&[intermediate.client(|_| {}), intermediate.certificate.clone()]);
+    for (case, own, copied) in
+        [("same CA", &root, &root), ("its intermediate", &root, &intermediate), ("its root", &intermediate, &root)]
+    {
+        for (first, expected) in [(&["telemetry"][..], "ca:telemetry/"), (&["telemetry", "bank"], "401")] {
+            let bench = bench(own, copied).await;
+            name_cas(&bench, first, 0).await;
+            name_cas(&bench, &["bank", "telemetry"], 1).await;
+            let identity = bench.authenticate(&agent).await;
+            assert!(identity.starts_with(expected), "{case}, first {first:?}: {identity}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn namespace_keeps_its_ca_while_its_fleet_is_deleted() {
+    let ca = Ca::new("corporate");
+    let (bench, agent) = (bench(&ca, &ca).await, visitor().with(&[ca.client(|_| {})]));
+    name_cas(&bench, &["telemetry"], 0).await;
+    name_cas(&bench, &["bank"], 1).await;
+    assert_eq!(bench.authenticate(&agent).await, "401");
+    let why = bench.authenticator.unusable_cas().borrow()[&ObjectKey::new("bank", "ca")].clone();
+    assert!(why.starts_with("another namespace named CA") && !why.contains("telemetry"), "{why}");
+    name_cas(&bench, &["bank", "telemetry"], 2).await;
+    assert!(bench.authenticate(&agent).await.starts_with("ca:telemetry/"));
+}
