@@ -253,7 +253,7 @@ impl Authenticator {
         }))
     }
 
-    /// Identifies the holder of a certificate from a CA that a fleet names. `error` says why it is not valid as an issued
+    /// Identifies the holder of a certificate from a CA that a fleet names. `error` says why it is invalid as an issued
     /// certificate. An invalid certificate of a known issuer stays invalid, even if a fleet names that issuer.
     pub(super) fn try_client_cas(
         &self,

@@ -203,12 +203,12 @@ mod tests {
         let of = |namespace: &str, number: usize| {
             (0..number).map(|number| ObjectKey::new(namespace, format!("ca-{number:03}"))).collect::<Vec<_>>()
         };
-        for (case, greedy, modest, expected) in [
-            ("there is room for all", 200, 56, (200, 56, 0)),
-            ("one names more than there is room for", 300, 2, (254, 2, 46)),
-            ("both do", 300, 300, (128, 128, 344)),
+        for (case, first, second, expected) in [
+            ("below the limit", 200, 56, (200, 56, 0)),
+            ("one exceeds the limit", 300, 2, (254, 2, 46)),
+            ("both exceed the limit", 300, 300, (128, 128, 344)),
         ] {
-            let named = of("aaa", greedy).into_iter().chain(of("telemetry", modest)).collect();
+            let named = of("aaa", first).into_iter().chain(of("telemetry", second)).collect();
             let (watched, left_out) = apply_watch_limit(named);
             let count = |namespace: &str| watched.iter().filter(|key| key.namespace == namespace).count();
             assert_eq!((count("aaa"), count("telemetry"), left_out.len()), expected, "{case}");

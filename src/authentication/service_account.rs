@@ -296,7 +296,7 @@ pub(super) mod tests {
             ("no exp", json!({"sub": account, "aud": ["opamp.dev"]}), AuthenticationError::Malformed),
             ("no aud", json!({"sub": account, "exp": 100}), AuthenticationError::Malformed),
             (
-                "exp of no time",
+                "exp out of range",
                 json!({"sub": account, "aud": ["opamp.dev"], "exp": i64::MAX}),
                 AuthenticationError::Malformed,
             ),

@@ -265,14 +265,14 @@ mod tests {
             ("none", vec![], Err(AuthenticationError::UnknownToken)),
             ("another", vec![credential(edge, "b", None)], Err(AuthenticationError::UnknownToken)),
             ("one", vec![credential(edge, "a", None)], Ok(None)),
-            ("before its end", vec![credential(edge, "a", Some(101))], Ok(Some(at(101)))),
-            ("at its end", vec![credential(edge, "a", Some(100))], Err(AuthenticationError::Expired)),
+            ("before its expiry", vec![credential(edge, "a", Some(101))], Ok(Some(at(101)))),
+            ("expired", vec![credential(edge, "a", Some(100))], Err(AuthenticationError::Expired)),
             (
                 "the later of two",
                 vec![credential(edge, "a", Some(102)), credential(edge, "a", Some(103))],
                 Ok(Some(at(103))),
             ),
-            ("one without end", vec![credential(edge, "a", Some(102)), credential(edge, "a", None)], Ok(None)),
+            ("one without expiry", vec![credential(edge, "a", Some(102)), credential(edge, "a", None)], Ok(None)),
             ("one has expired", vec![credential(edge, "a", Some(9)), credential(edge, "a", None)], Ok(None)),
             (
                 "bound differently",
@@ -293,12 +293,12 @@ mod tests {
         let (edge, all) =
             (credential("token:telemetry/edge", "a", Some(101)), credential("token:telemetry/*", "a", None));
         let table = |credentials: &[&Arc<Principal>]| StaticCredentials::new(credentials.iter().copied());
-        let bound_anew = credential("token:telemetry/core", "a", None);
+        let rebound = credential("token:telemetry/core", "a", None);
         for (case, old, new, second, expected) in [
             ("gone", vec![&edge], vec![], 100, true),
             ("it had expired", vec![&edge], vec![], 101, false),
-            ("bound anew", vec![&all], vec![&bound_anew], 100, true),
-            ("another came", vec![&edge], vec![&edge, &all], 100, false),
+            ("bound to another fleet", vec![&all], vec![&rebound], 100, true),
+            ("another was added", vec![&edge], vec![&edge, &all], 100, false),
             ("the same", vec![&edge], vec![&edge], 100, false),
         ] {
             let now = Timestamp::from_second(second).unwrap();

@@ -110,7 +110,7 @@ mod tests {
             Duration::from_secs(600),
             at(0),
         );
-        let given = holder(1).issued_secret(&key, &key.id().unwrap(), &issued.unwrap());
+        let granted = holder(1).issued_secret(&key, &key.id().unwrap(), &issued.unwrap());
         let asked = holder(1).request_secret(&request(1));
         let read = |secret: &_| AgentCertificate::read(secret).unwrap();
         let refused = read(&patched(&asked, &read(&asked).refusal_patch("the agent is denied", at(5))));
@@ -119,7 +119,7 @@ mod tests {
         };
         assert_eq!(outcome(&read(&asked)), None);
         assert_eq!(outcome(&refused), Some(Err("the agent is denied".into())));
-        assert_eq!(outcome(&read(&given)), Some(Ok(())));
+        assert_eq!(outcome(&read(&granted)), Some(Ok(())));
     }
 
     #[test]

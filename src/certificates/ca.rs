@@ -320,7 +320,7 @@ mod tests {
             ("garbage", crate::certificates::pem::write_block("CERTIFICATE", b"x"), &key, AuthorityError::Unreadable),
             ("no CA", plain.cert.pem(), &plain_key, AuthorityError::NotAuthority),
             ("no key", made.chain(), &no_key, AuthorityError::Key),
-            ("another's key", made.chain(), &other, AuthorityError::KeyMismatch),
+            ("foreign key", made.chain(), &other, AuthorityError::KeyMismatch),
         ] {
             let error = CertificateAuthority::load(certificate.as_bytes(), key).unwrap_err();
             assert!(!format!("{error} {error:?}").contains("canary"), "{case}");
@@ -353,11 +353,11 @@ mod tests {
         let (authority, _) = CertificateAuthority::generate("c", at(0)).unwrap();
         let end = authority.fields().not_after.as_second() - at(0).as_second();
         for (case, seconds, expected) in [
-            ("before it counts", -301, None),
-            ("dated back", -300, Some(-300 + AGENT_LIFETIME)),
-            ("in its time", 0, Some(AGENT_LIFETIME)),
-            ("near its end", end - 60, Some(end)),
-            ("at its end", end, None),
+            ("not valid yet", -301, None),
+            ("backdated", -300, Some(-300 + AGENT_LIFETIME)),
+            ("valid", 0, Some(AGENT_LIFETIME)),
+            ("due for renewal", end - 60, Some(end)),
+            ("expired", end, None),
         ] {
             let not_after = issue(&authority, seconds).ok().map(|issued| issued.not_after);
             assert_eq!(not_after, expected.map(at), "{case}");

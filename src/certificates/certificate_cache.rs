@@ -321,14 +321,14 @@ mod tests {
     }
 
     /// Returns a certificate that was issued at `seconds` for 600 s, with a key that the operator generated.
-    fn operator_born(authority: &CertificateAuthority, seconds: i64) -> Secret {
+    fn with_operator_key(authority: &CertificateAuthority, seconds: i64) -> Secret {
         let (key, pair) = PrivateKey::generate().unwrap();
         let public = PublicKey::of(&pair).unwrap();
         let issued = issue(authority, &public, seconds);
         versioned(holder(1).issued_secret(&key, &public.id(), &issued), 1)
     }
 
-    fn agent_born(authority: &CertificateAuthority, seconds: i64) -> Secret {
+    fn with_agent_key(authority: &CertificateAuthority, seconds: i64) -> Secret {
         issued_for(authority, seconds, 600)
     }
 
@@ -349,9 +349,9 @@ mod tests {
     #[test]
     fn offers_certificate_for_the_agents_own_key_first_then_the_newest() {
         let own = authority();
-        let (older, newer) = (operator_born(&own, 0), operator_born(&own, 100));
-        let (agents, foreign) = (agent_born(&own, 0), operator_born(&authority(), 200));
-        let (rekeyed, shorter) = (agent_born(&own, 100), issued_for(&own, 50, 100));
+        let (older, newer) = (with_operator_key(&own, 0), with_operator_key(&own, 100));
+        let (agents, foreign) = (with_agent_key(&own, 0), with_operator_key(&authority(), 200));
+        let (rekeyed, shorter) = (with_agent_key(&own, 100), issued_for(&own, 50, 100));
         for (case, secrets, seconds, expected) in [
             ("none", vec![], 0, None),
             ("one", vec![&older], 0, Some(&older)),
@@ -381,7 +381,7 @@ mod tests {
     fn principal_stays_valid_while_its_certificate_is_trusted() {
         let (own, certificates) = (authority(), CertificateCache::new(&Scope::All));
         let trusted = trusting(&own);
-        let mut others = agent_born(&authority(), 0);
+        let mut others = with_agent_key(&authority(), 0);
         others.annotations_mut().insert("opamp.dev/issuer".into(), "CertManager".into());
         let principal = |secret: &Secret| {
             let chain = AgentCertificate::read(secret).unwrap().issued.unwrap().chain.clone();
@@ -389,11 +389,11 @@ mod tests {
             certificates.identify(&trusted, &leaf, at(0)).unwrap()
         };
         certificates.apply_event(&None, Event::Apply(others.clone()));
-        let (by_ours, by_others) = (principal(&agent_born(&own, 0)), principal(&others));
+        let (by_ours, by_others) = (principal(&with_agent_key(&own, 0)), principal(&others));
         for (case, principal, trust, expected) in [
             ("nothing has happened", &by_ours, &trusted, true),
-            ("our CA is trusted no more", &by_ours, &trusting(&authority()), false),
-            ("another's, our CA is trusted no more", &by_others, &trusting(&authority()), true),
+            ("own CA removed", &by_ours, &trusting(&authority()), false),
+            ("external issuer, own CA removed", &by_others, &trusting(&authority()), true),
         ] {
             assert_eq!(
                 certificates.is_still_valid(trust, &principal.identity, principal.issuer, principal.serial.as_bytes()),
@@ -428,7 +428,7 @@ mod tests {
     #[test]
     fn certificates_missing_from_a_new_listing_are_removed() {
         let own = authority();
-        let (one, two) = (operator_born(&own, 0), operator_born(&own, 0));
+        let (one, two) = (with_operator_key(&own, 0), with_operator_key(&own, 0));
         let certificates = CertificateCache::new(&Scope::All);
         let mut changes = certificates.subscribe_to_agents();
         assert!(!certificates.is_synced());
@@ -443,13 +443,13 @@ mod tests {
         let leaf = |secret: &Secret| super::super::pem::read_certificates(chain(secret).as_bytes()).unwrap().remove(0);
         assert!(certificates.find_holder(&leaf(&one)).is_none());
         assert!(certificates.find_holder(&leaf(&two)).is_some());
-        let told: Vec<_> = std::iter::from_fn(|| changes.try_recv().ok()).collect();
-        assert_eq!(told, [uid(1); 3], "two came, one went");
+        let reported: Vec<_> = std::iter::from_fn(|| changes.try_recv().ok()).collect();
+        assert_eq!(reported, [uid(1); 3], "two created, one deleted");
     }
 
     #[test]
     fn invalid_secret_keeps_the_last_valid_certificate() {
-        let good = operator_born(&authority(), 0);
+        let good = with_operator_key(&authority(), 0);
         let certificates = CertificateCache::new(&Scope::All);
         certificates.apply_event(&None, Event::Apply(good.clone()));
         let mut broken = versioned(good, 2);

@@ -89,10 +89,10 @@ impl TrustedIssuer {
         let anchors = std::slice::from_ref(&self.anchor);
         let path = certificate.verify_for_usage(ALL_VERIFICATION_ALGS, anchors, others, time, usage, None, None)?;
         let path = path.intermediate_certificates().map(Cert::der).chain([certificate.der()]);
-        let expiries = path.filter_map(|der| CertificateFields::read(&der).ok()).map(|fields| fields.not_after);
+        let ends = path.filter_map(|der| CertificateFields::read(&der).ok()).map(|fields| fields.not_after);
         // webpki accepts a certificate until the end of the second in which it expires. Without this check, the
         // operator would accept the client and disconnect it at once.
-        let expires = expiries.fold(self.fields.not_after, Timestamp::min);
+        let expires = ends.fold(self.fields.not_after, Timestamp::min);
         if now < expires { Ok(expires) } else { Err(ClientCertificateError::Expired) }
     }
 }
@@ -234,10 +234,10 @@ mod tests {
 
     #[test]
     fn certificates_of_a_previous_ca_are_valid_while_it_is_trusted() {
-        let (former, active) = (authority(), authority());
-        let certificate = leaf(&issue(&former, 0).unwrap().chain);
-        let found = anchors(&[&active, &former]).identify(&certificate, "c", at(0)).unwrap();
-        assert_eq!(found.issuer, former.fields().key);
+        let (previous, active) = (authority(), authority());
+        let certificate = leaf(&issue(&previous, 0).unwrap().chain);
+        let found = anchors(&[&active, &previous]).identify(&certificate, "c", at(0)).unwrap();
+        assert_eq!(found.issuer, previous.fields().key);
         assert_eq!(
             anchors(&[&active]).identify(&certificate, "c", at(0)).unwrap_err(),
             ClientCertificateError::Untrusted
@@ -247,8 +247,8 @@ mod tests {
     #[test]
     fn rejects_client_certificates_of_another_intermediate_ca() {
         let (active, root) = intermediate(at(0));
-        let (sister, _) = intermediate(at(0));
-        let certificate = leaf(&issue(&sister, 0).unwrap().chain);
+        let (unstored, _) = intermediate(at(0));
+        let certificate = leaf(&issue(&unstored, 0).unwrap().chain);
         assert!(anchors(&[&active]).identify(&leaf(&issue(&active, 0).unwrap().chain), "c", at(0)).is_ok());
         let error = anchors(&[&active]).identify(&certificate, "c", at(0)).unwrap_err();
         assert_eq!(error, ClientCertificateError::Untrusted);

@@ -205,7 +205,7 @@ mod tests {
             ("its URN", alternative([uri(format!("urn:uuid:{own}"))]), Ok(())),
             ("its name", of(|_| ()), Ok(())),
             ("both", alternative([uri(format!("urn:uuid:{own}")), uri(name(1).to_string())]), Ok(())),
-            ("another's URN", alternative([uri(format!("urn:uuid:{other}"))]), Err(AlternativeName)),
+            ("foreign URN", alternative([uri(format!("urn:uuid:{other}"))]), Err(AlternativeName)),
             ("of another uid", of(|name| name.uid = uid(2)), Err(AlternativeName)),
             ("of another fleet", of(|name| name.fleet = "other".into()), Err(AlternativeName)),
             ("of another namespace", of(|name| name.namespace = "bank".into()), Err(AlternativeName)),
@@ -268,7 +268,7 @@ mod tests {
             ("two values", plain(), EXTENSIONS, vec![0x31, 4, 0x30, 0, 0x30, 0], Err(CsrPolicyViolation::Extension)),
             ("two attributes", named(), EXTENSIONS, empty(), Err(CsrPolicyViolation::Extension)),
             ("a password", plain(), PASSWORD, vec![0x31, 3, 0x0c, 1, b'x'], Err(CsrPolicyViolation::Extension)),
-            ("another's attribute for extensions", plain(), MICROSOFTS, empty(), Err(CsrPolicyViolation::Extension)),
+            ("foreign attribute for extensions", plain(), MICROSOFTS, empty(), Err(CsrPolicyViolation::Extension)),
         ] {
             let attributes = vec![Attribute { oid, values }];
             let request = parameters.serialize_request_with_attributes(&KeyPair::generate().unwrap(), attributes);
@@ -278,10 +278,6 @@ mod tests {
         let mut parameters = plain();
         parameters.custom_extensions = vec![CustomExtension::from_oid_content(&[1, 2, 3], vec![5, 0])];
         let pem = parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
-        assert_eq!(
-            check(&pem),
-            Err(CsrError::CsrPolicyViolation(CsrPolicyViolation::Extension)),
-            "an extension of its own"
-        );
+        assert_eq!(check(&pem), Err(CsrError::CsrPolicyViolation(CsrPolicyViolation::Extension)), "a custom extension");
     }
 }

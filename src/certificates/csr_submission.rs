@@ -202,33 +202,33 @@ mod tests {
         let asked = holder(1).request_secret(&request);
         let lifetime = Validity::default().duration;
         let issued = own.issue_agent(&name(1), request.key(), lifetime, at(0)).unwrap();
-        let given = patched(&asked, &read(&asked).issue_patch(&issued, Signer::Operator));
+        let granted = patched(&asked, &read(&asked).issue_patch(&issued, Signer::Operator));
         let refused = patched(&asked, &read(&asked).refusal_patch("no", at(0)));
         let refused_again = patched(
             &patched(&refused, &read(&refused).renewal_patch("edge")),
             &read(&asked).refusal_patch("no", at(60)),
         );
-        let renewing = patched(&given, &read(&given).renewal_patch("edge"));
+        let renewing = patched(&granted, &read(&granted).renewal_patch("edge"));
         let moved = CertificateHolder { fleet: "other".into(), ..holder(1) };
         let waits = || Some(CertificateRequestSubmission::Pending);
         let refusal = || Some(CertificateRequestSubmission::Refused("no".into()));
         for (case, secret, holder, trusted, seconds, expected) in [
             ("not answered yet", &asked, holder(1), &own, 0, waits()),
-            ("answered", &given, holder(1), &own, DAY, Some(CertificateRequestSubmission::Issued(read(&given)))),
-            ("near its end", &given, holder(1), &own, 6 * DAY, None),
+            ("answered", &granted, holder(1), &own, DAY, Some(CertificateRequestSubmission::Issued(read(&granted)))),
+            ("due for renewal", &granted, holder(1), &own, 6 * DAY, None),
             ("asked before", &renewing, holder(1), &own, 6 * DAY, waits()),
-            ("of a CA that is trusted no more", &given, holder(1), &other, DAY, None),
+            ("of an untrusted CA", &granted, holder(1), &other, DAY, None),
             ("refused just now", &refused, holder(1), &own, 59, refusal()),
             ("refused before", &refused, holder(1), &own, 60, None),
             ("refused twice", &refused_again, holder(1), &own, 179, refusal()),
             ("refused twice before", &refused_again, holder(1), &own, 180, None),
-            ("of a former fleet", &given, moved.clone(), &own, DAY, None),
-            ("refused for a former fleet", &refused, moved, &own, 1, None),
+            ("of a previous fleet", &granted, moved.clone(), &own, DAY, None),
+            ("refused for a previous fleet", &refused, moved, &own, 1, None),
         ] {
             let found = answer_repeated(&read(secret), &holder, &trusting(trusted), Validity::default(), at(seconds));
             assert_eq!(found, expected, "{case}");
         }
-        let renewal = read(&given).renewal_patch("edge");
+        let renewal = read(&granted).renewal_patch("edge");
         assert_eq!(renewal["metadata"]["annotations"]["opamp.dev/renew"], issued.serial.to_string());
     }
 }

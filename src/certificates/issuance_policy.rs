@@ -85,9 +85,9 @@ mod tests {
             let (not_before, not_after) = (at(not_before), at(60));
             let (issuer, serial) = (KeyId::from_spki(b"issuer"), Serial::from_der(&[1]).unwrap());
             let certificate = HeldCertificate { digest: [0; 32], issuer, serial, not_before, not_after };
-            let given =
+            let granted =
                 IssuedCertificateBundle { chain: "".into(), ca: "".into(), signer, certificate, previous: None };
-            let moment = validity.renewal_time(&uid(1), &given);
+            let moment = validity.renewal_time(&uid(1), &granted);
             assert!((at(22)..=at(30)).contains(&moment), "{signer:?}: {moment}");
         }
     }
@@ -104,8 +104,8 @@ mod tests {
                 not_after: at(not_after),
             };
             let (chain, ca) = ("".into(), "".into());
-            let given = IssuedCertificateBundle { chain, ca, signer: Signer::External, certificate, previous: None };
-            let left = not_after - (validity.renewal_time(&uid(1), &given).as_second() - at(0).as_second());
+            let granted = IssuedCertificateBundle { chain, ca, signer: Signer::External, certificate, previous: None };
+            let left = not_after - (validity.renewal_time(&uid(1), &granted).as_second() - at(0).as_second());
             assert!((300..=375).contains(&left), "{case}: {left} s before its end");
         }
     }
@@ -115,7 +115,7 @@ mod tests {
         for (case, duration, renew_before, earliest, latest) in [
             ("the default", 604_800, 201_600, 604_800 - 252_000, 604_800 - 201_600),
             ("short", 60, 20, 35, 40),
-            ("more than there is", 60, 100, 22, 30),
+            ("longer than the lifetime", 60, 100, 22, 30),
         ] {
             let moments: Vec<_> = (0..100).map(|number| renewal(&uid(number), duration, renew_before)).collect();
             assert!(moments.iter().all(|moment| (earliest..=latest).contains(moment)), "{case}: {moments:?}");

@@ -256,7 +256,7 @@ mod tests {
         for (case, seconds, expected) in [
             ("replaced before", 0, Some(ClientCertificateError::Revoked)),
             ("of the same second", 100, Some(ClientCertificateError::Revoked)),
-            ("made when it had come back", 101, None),
+            ("issued after the revocation", 101, None),
         ] {
             let issued = issue(&authority, seconds).unwrap();
             let certificate = read_certificates(issued.chain.as_bytes()).unwrap().remove(0);

@@ -116,7 +116,6 @@ impl AgentCache {
     }
 
     /// Returns the agents that were revoked when their objects were deleted, if that was a short time ago.
-    #[must_use]
     pub fn deleted_revoked_agents(&self) -> MutexGuard<'_, DeletedRevokedAgents> {
         self.shared.deleted_revoked_agents.lock()
     }

@@ -65,9 +65,9 @@ impl ApiServer {
         let mut state = self.state();
         state.version += 1;
         secret["metadata"]["resourceVersion"] = json!(state.version.to_string());
-        let former = state.secrets.insert(key(&secret), secret.clone());
+        let previous = state.secrets.insert(key(&secret), secret.clone());
         drop(state);
-        let kind = if former.is_some() { "MODIFIED" } else { "ADDED" };
+        let kind = if previous.is_some() { "MODIFIED" } else { "ADDED" };
         let _ = self.changes.send((kind, secret));
     }
 

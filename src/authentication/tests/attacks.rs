@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{
     CapturedLog, TOKEN, TestAuthenticator, TestClient, UID, account_token, basic, bearer,
     certificates::{Ca, date, uri},
-    fleet, jwt, secret, token_secret, visitor,
+    client, fleet, jwt, secret, token_secret,
 };
 use crate::api::FLEET_LABEL;
 
@@ -73,43 +73,43 @@ async fn two_tenants() -> (TestAuthenticator, Ca, Ca) {
 
 /// Checks the answer to each client. Each has its own address.
 async fn answers(bench: &TestAuthenticator, cases: Vec<(&str, TestClient, &str)>) {
-    for (number, (case, mut visitor, expected)) in (0_u8..).zip(cases) {
-        visitor.peer.address = ([198, 51, 100, number], 4711).into();
-        assert_eq!(bench.authenticate(&visitor).await, expected, "{case}");
+    for (number, (case, mut client, expected)) in (0_u8..).zip(cases) {
+        client.peer.address = ([198, 51, 100, number], 4711).into();
+        assert_eq!(bench.authenticate(&client).await, expected, "{case}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn authenticates_only_valid_enrollment_tokens_and_passwords() {
     let (bench, ..) = two_tenants().await;
-    let basic_header = |text: &str| visitor().showing(&format!("Basic {text}"));
+    let basic_header = |text: &str| client().with_authorization(&format!("Basic {text}"));
     let cases = vec![
         ("its token", bearer(TOKEN), "token:telemetry/edge"),
         ("the next one", bearer("next-token-of-edge"), "token:telemetry/edge"),
         ("of the namespace", bearer("token-of-telemetry"), "token:telemetry/*"),
         ("of another tenant", bearer("token-of-the-bank"), "token:bank/*"),
-        ("nothing", visitor(), "401"),
+        ("nothing", client(), "401"),
         ("no token", bearer(""), "401"),
         ("wrong", bearer("token-of-the-edge-fleeT"), "401"),
         ("the beginning of one", bearer("token-of-the-edge-flee"), "401"),
         ("more than one", bearer("token-of-the-edge-fleet1"), "401"),
         ("expired", bearer("token-that-expired"), "401"),
-        ("unclear until when", bearer("token-that-is-odd!"), "401"),
+        ("invalid expiry", bearer("token-that-is-odd!"), "401"),
         ("too short", bearer("short"), "401"),
         ("of a fleet that is not there", bearer("token-of-no-fleet"), "401"),
         ("of two tenants", bearer("token-of-two-tenants"), "401"),
         ("of a Secret of another type", bearer("token-of-another-type"), "401"),
         ("its digest", bearer("9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"), "401"),
-        ("twice", bearer(TOKEN).showing(&format!("Bearer {TOKEN}")), "401"),
-        ("a good one behind a bad one", bearer("wrong").showing(&format!("Bearer {TOKEN}")), "401"),
+        ("twice", bearer(TOKEN).with_authorization(&format!("Bearer {TOKEN}")), "401"),
+        ("a good one behind a bad one", bearer("wrong").with_authorization(&format!("Bearer {TOKEN}")), "401"),
         ("joined", bearer(&format!("{TOKEN}, Bearer {TOKEN}")), "401"),
-        ("another scheme", visitor().showing(&format!("Token {TOKEN}")), "401"),
-        ("no scheme", visitor().showing(TOKEN), "401"),
+        ("another scheme", client().with_authorization(&format!("Token {TOKEN}")), "401"),
+        ("no scheme", client().with_authorization(TOKEN), "401"),
         ("not ASCII", bearer("token-of-the-édge-fleet"), "401"),
         ("too long", bearer(&"a".repeat(9_000)), "401"),
         ("a password", basic("gate:open sesame"), "basic:telemetry/edge/gate"),
         ("a wrong password", basic("gate:open Sesame"), "401"),
-        ("another's password", basic("gate:letter-of-the-bank"), "401"),
+        ("foreign password", basic("gate:letter-of-the-bank"), "401"),
         ("of a fleet that takes none", basic("teller:letter-of-the-bank"), "401"),
         ("of a Secret without fleet", basic("puller:of-a-registry"), "401"),
         ("a password as a token", bearer("gate:open"), "401"),
@@ -117,7 +117,7 @@ async fn authenticates_only_valid_enrollment_tokens_and_passwords() {
         ("a token as a user", basic(&format!("{TOKEN}:")), "401"),
         ("padding", basic_header("Z2F0ZTpvcGVuIHNlc2FtZQ="), "401"),
         ("no padding at all", basic_header("Z2F0ZTpvcGVuIHNlc2FtZQ"), "401"),
-        ("bits that do not belong", basic_header("Z2F0ZTpvcGVuIHNlc2FtZR=="), "401"),
+        ("trailing bits", basic_header("Z2F0ZTpvcGVuIHNlc2FtZR=="), "401"),
         ("a line break in it", basic("gate:open sesame\n"), "401"),
     ];
     answers(&bench, cases).await;
@@ -140,51 +140,47 @@ async fn authenticates_only_client_certificates_of_trusted_cas() {
     let pretends = corporate.client(|it| it.subject_alt_names = vec![uri(&format!("opamp://c/telemetry/edge/{UID}"))]);
     let (of_department, of_member, of_pretender) = (below.client(|_| {}), of_tenant(&member), of_tenant(&pretends));
     let of_below = of_tenant(&of_department);
-    let sister = own.below("department");
+    let unstored = own.below("department");
     let server = corporate.client(|it| it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth]);
     let cases = vec![
-        ("issued", visitor().with(&[own.agent(|_| {})]), certificate.as_str()),
+        ("issued", client().with(&[own.agent(|_| {})]), certificate.as_str()),
         ("beside its old token", bearer("token-that-is-gone").with(&[own.agent(|_| {})]), &certificate),
-        ("beside two", bearer("x").showing("Bearer y").with(&[own.agent(|_| {})]), &certificate),
-        ("revoked", visitor().with(std::slice::from_ref(&revoked)), "401"),
+        ("beside two", bearer("x").with_authorization("Bearer y").with(&[own.agent(|_| {})]), &certificate),
+        ("revoked", client().with(std::slice::from_ref(&revoked)), "401"),
         ("revoked, and a token", bearer(TOKEN).with(&[revoked]), "token:telemetry/edge"),
-        ("expired", visitor().with(std::slice::from_ref(&expired)), "401"),
+        ("expired", client().with(std::slice::from_ref(&expired)), "401"),
         ("expired, and a token", bearer(TOKEN).with(&[expired]), "token:telemetry/edge"),
-        ("not yet valid", visitor().with(&[own.agent(|it| it.not_before = date(60))]), "401"),
-        ("of another cluster", visitor().with(&[name(&format!("opamp://d/telemetry/edge/{UID}"))]), "401"),
-        ("of no agent", visitor().with(&[own.client(|_| {})]), "401"),
+        ("not yet valid", client().with(&[own.agent(|it| it.not_before = date(60))]), "401"),
+        ("of another cluster", client().with(&[name(&format!("opamp://d/telemetry/edge/{UID}"))]), "401"),
+        ("of no agent", client().with(&[own.client(|_| {})]), "401"),
         (
             "of a fleet that is gone, and a token",
             bearer(TOKEN).with(&[name(&format!("opamp://c/telemetry/gone/{UID}"))]),
             "token:telemetry/edge",
         ),
-        ("of a fleet that is gone", visitor().with(&[name(&format!("opamp://c/telemetry/gone/{UID}"))]), "401"),
+        ("of a fleet that is gone", client().with(&[name(&format!("opamp://c/telemetry/gone/{UID}"))]), "401"),
         (
             "below the operator's CA, which a fleet names",
-            visitor().with(&[sister.agent(|_| {}), sister.certificate.clone()]),
+            client().with(&[unstored.agent(|_| {}), unstored.certificate.clone()]),
             "401",
         ),
         (
             "CA:TRUE",
-            visitor().with(&[own.agent(|it| it.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained))]),
+            client().with(&[own.agent(|it| it.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained))]),
             "401",
         ),
-        ("the CA itself", visitor().with(std::slice::from_ref(&own.certificate)), "401"),
-        ("of the same name", visitor().with(&[Ca::new("opamp").agent(|_| {})]), "401"),
-        ("no certificate", visitor().with(&[vec![0x30, 0].into()]), "401"),
-        ("none", visitor().with(&[]), "401"),
-        ("of the fleet's CA", visitor().with(std::slice::from_ref(&member)), of_member.as_str()),
-        ("names in it are not believed", visitor().with(&[pretends]), of_pretender.as_str()),
-        (
-            "below the fleet's CA",
-            visitor().with(&[of_department.clone(), below.certificate.clone()]),
-            of_below.as_str(),
-        ),
-        ("without the way to it", visitor().with(&[of_department]), "401"),
-        ("of a CA of the same name", visitor().with(&[forged]), "401"),
-        ("expired, of the fleet's CA", visitor().with(&[corporate.client(|it| it.not_after = date(-1))]), "401"),
-        ("of a server", visitor().with(&[server]), "401"),
-        ("beside a bad token", bearer("wrong-token-of-somebody").with(&[member]), "401"),
+        ("the CA itself", client().with(std::slice::from_ref(&own.certificate)), "401"),
+        ("of the same name", client().with(&[Ca::new("opamp").agent(|_| {})]), "401"),
+        ("no certificate", client().with(&[vec![0x30, 0].into()]), "401"),
+        ("none", client().with(&[]), "401"),
+        ("of the fleet's CA", client().with(std::slice::from_ref(&member)), of_member.as_str()),
+        ("names are ignored", client().with(&[pretends]), of_pretender.as_str()),
+        ("below the fleet's CA", client().with(&[of_department.clone(), below.certificate.clone()]), of_below.as_str()),
+        ("without the intermediate", client().with(&[of_department]), "401"),
+        ("of a CA of the same name", client().with(&[forged]), "401"),
+        ("expired, of the fleet's CA", client().with(&[corporate.client(|it| it.not_after = date(-1))]), "401"),
+        ("of a server", client().with(&[server]), "401"),
+        ("beside a bad token", bearer("wrong-token-of-a-client").with(&[member]), "401"),
     ];
     answers(&bench, cases).await;
 }
@@ -214,9 +210,9 @@ async fn authenticates_only_service_account_tokens_that_a_fleet_accepts() {
         ("not named", known("attic", "opamp.dev/telemetry"), "401"),
         ("of a fleet that takes none", known("bank", "opamp.dev"), "401"),
         ("for a namespace without fleets", known("shop", "opamp.dev/attic"), "401"),
-        ("for somebody else", known("telemetry", "vault"), "401"),
+        ("for another audience", known("telemetry", "vault"), "401"),
         ("for the API server", known("telemetry", "https://kubernetes.default.svc"), "401"),
-        ("nobody knows it", forged(rs256.clone(), USER, "opamp.dev", in_an_hour), "401"),
+        ("unknown token", forged(rs256.clone(), USER, "opamp.dev", in_an_hour), "401"),
         ("expired", forged(rs256.clone(), USER, "opamp.dev", past), "401"),
         ("alg none", forged(json!({"alg": "none"}), USER, "opamp.dev", in_an_hour), "401"),
         ("alg HS256", forged(json!({"alg": "HS256"}), USER, "opamp.dev", in_an_hour), "401"),
@@ -236,20 +232,20 @@ async fn unauthorized_response_is_the_same_for_all_invalid_credentials() {
     let of_another_cluster =
         own.agent(|it| it.subject_alt_names = vec![uri(&format!("opamp://d/telemetry/edge/{UID}"))]);
     let mut answers = Vec::new();
-    for (number, mut visitor) in (0_u8..).zip([
-        visitor(),
-        bearer("wrong-token-of-somebody"),
+    for (number, mut client) in (0_u8..).zip([
+        client(),
+        bearer("wrong-token-of-a-client"),
         bearer("token-that-expired"),
         bearer("token-of-no-fleet"),
         basic("gate:wrong"),
-        basic("nobody:wrong"),
-        visitor().showing("Bearer"),
+        basic("no_agents:wrong"),
+        client().with_authorization("Bearer"),
         bearer(&account_token("telemetry", "collector", "vault")),
         bearer(&account_token("telemetry", "collector", "opamp.dev")),
-        visitor().with(&[of_another_cluster]),
+        client().with(&[of_another_cluster]),
     ]) {
-        visitor.peer.address = ([198, 51, 100, number], 4711).into();
-        answers.push(bench.principal(&visitor).await.unwrap_err());
+        client.peer.address = ([198, 51, 100, number], 4711).into();
+        answers.push(bench.principal(&client).await.unwrap_err());
     }
     answers.dedup();
     let challenge = "Bearer realm=\"opamp\", Basic realm=\"opamp\", charset=\"UTF-8\"";
@@ -261,7 +257,7 @@ async fn log_contains_no_credentials() {
     let (lines, listening) = CapturedLog::capture();
     let (bench, ..) = two_tenants().await;
     let account = account_token("telemetry", "collector", "opamp.dev");
-    for visitor in [
+    for client in [
         bearer(TOKEN),
         bearer("token-that-expired"),
         bearer("token-of-two-tenants"),
@@ -269,9 +265,9 @@ async fn log_contains_no_credentials() {
         bearer(&account),
         basic("gate:open sesame"),
         basic("gate:canary-password"),
-        visitor().showing("Bearer canary \"quoted\""),
+        client().with_authorization("Bearer canary \"quoted\""),
     ] {
-        bench.authenticate(&visitor).await;
+        bench.authenticate(&client).await;
     }
     bench.server.put(token_secret("telemetry", "edge", None, &json!({"token": "canary with a space in it"})));
     bench.server.review(super::api_server::Reviewing::Failing(500));
@@ -301,14 +297,14 @@ async fn failure_limit_applies_per_address_and_exempts_valid_certificates() {
     for number in 10..100 {
         assert_eq!(guesses(number).await, "429", "guess {number}");
     }
-    assert_eq!(bench.authenticate(&bearer(TOKEN)).await, "429", "it is not looked at");
+    assert_eq!(bench.authenticate(&bearer(TOKEN)).await, "429", "the credential is not checked");
     assert_eq!(bench.authenticate(&basic("gate:open sesame")).await, "429");
     assert_eq!(
-        bench.authenticate(&visitor().with(&[own.agent(|_| {})])).await,
+        bench.authenticate(&client().with(&[own.agent(|_| {})])).await,
         format!("certificate:telemetry/edge/{UID}")
     );
-    assert_eq!(bench.authenticate(&visitor()).await, "401", "nothing is no guess");
-    let neighbour = TestClient::from([192, 0, 2, 2]).showing(&format!("Bearer {TOKEN}"));
+    assert_eq!(bench.authenticate(&client()).await, "401", "a missing credential is not a guess");
+    let neighbour = TestClient::from([192, 0, 2, 2]).with_authorization(&format!("Bearer {TOKEN}"));
     assert_eq!(bench.authenticate(&neighbour).await, "token:telemetry/edge");
     tokio::time::advance(std::time::Duration::from_secs(1)).await;
     for _ in 0..100 {
@@ -323,7 +319,7 @@ async fn expired_certificates_do_not_count_as_authentication_failures() {
     let (bench, own, _) = two_tenants().await;
     let ended = own.agent(|parameters| parameters.not_after = date(-1));
     for number in 0..20 {
-        assert_eq!(bench.authenticate(&visitor().with(std::slice::from_ref(&ended))).await, "401", "attempt {number}");
+        assert_eq!(bench.authenticate(&client().with(std::slice::from_ref(&ended))).await, "401", "attempt {number}");
     }
     assert_eq!(bench.authenticate(&bearer(TOKEN)).await, "token:telemetry/edge");
 }
@@ -333,7 +329,7 @@ async fn rejects_certificates_of_a_ca_that_two_namespaces_name_at_once() {
     let corporate = Ca::new("corporate");
     let names = json!({"clientCAs": [{"secretRef": {"name": "ca"}}]});
     let ca = |namespace: &str| secret(namespace, "ca", "Opaque", &json!({}), &json!({"ca.crt": corporate.pem}));
-    let member = visitor().with(&[corporate.client(|_| {})]);
+    let member = client().with(&[corporate.client(|_| {})]);
     for (case, fleets, expected) in [
         ("one fleet", vec![("telemetry", "edge")], "ca:telemetry/edge/"),
         ("two of a namespace", vec![("telemetry", "edge"), ("telemetry", "core")], "ca:telemetry/core/"),
@@ -352,17 +348,17 @@ async fn clients_with_invalid_credentials_are_not_anonymous() {
         TestAuthenticator::new(vec![fleet("open", "all", &json!({"methods": ["Anonymous"]}))], Vec::new()).await;
     let foreign = Ca::new("mesh").client(|_| {});
     let cases = vec![
-        ("nothing", visitor(), "anonymous"),
-        ("a wrong token", bearer("wrong-token-of-somebody"), "401"),
-        ("an empty header", visitor().showing(""), "anonymous"),
+        ("nothing", client(), "anonymous"),
+        ("a wrong token", bearer("wrong-token-of-a-client"), "401"),
+        ("an empty header", client().with_authorization(""), "anonymous"),
         ("an empty token", bearer(""), "anonymous"),
         ("an empty header beside a foreign certificate", bearer("").with(std::slice::from_ref(&foreign)), "401"),
-        ("a foreign certificate", visitor().with(&[foreign]), "401"),
+        ("a foreign certificate", client().with(&[foreign]), "401"),
     ];
     answers(&bench, cases).await;
     let closed =
         TestAuthenticator::new(vec![fleet("shop", "all", &json!({"methods": ["Anonymous"]}))], Vec::new()).await;
-    assert_eq!(closed.authenticate(&visitor()).await, "401");
+    assert_eq!(closed.authenticate(&client()).await, "401");
 }
 
 #[tokio::test(start_paused = true)]
@@ -370,8 +366,8 @@ async fn audit_log_distinguishes_empty_and_missing_credentials() {
     let (lines, _listening) = CapturedLog::capture();
     let closed = TestAuthenticator::new(vec![fleet("telemetry", "edge", &json!({}))], Vec::new()).await;
     lines.take_audit_fields(&[]);
-    for (visitor, reason) in [(visitor(), "NoCredential"), (bearer(""), "EmptyCredential")] {
-        assert_eq!(closed.authenticate(&visitor).await, "401");
+    for (client, reason) in [(client(), "NoCredential"), (bearer(""), "EmptyCredential")] {
+        assert_eq!(closed.authenticate(&client).await, "401");
         assert_eq!(lines.take_audit_fields(&["method", "reason"]), [format!("Anonymous {reason}")]);
     }
 }
@@ -389,8 +385,8 @@ async fn audit_log_distinguishes_disallowed_method_and_wrong_audience() {
         ("opamp.development", "WrongAudience"),
     ]) {
         let token = account_token("telemetry", "collector", audience);
-        let visitor = TestClient::from([198, 51, 100, number]).showing(&format!("Bearer {token}"));
-        assert_eq!(bench.authenticate(&visitor).await, "401", "{audience}");
+        let client = TestClient::from([198, 51, 100, number]).with_authorization(&format!("Bearer {token}"));
+        assert_eq!(bench.authenticate(&client).await, "401", "{audience}");
         assert_eq!(lines.take_audit_fields(&["reason"]), [reason], "{audience}");
     }
 }
@@ -403,7 +399,7 @@ async fn audit_log_contains_certificates_rejected_during_tls_handshake() {
     let (lines, _listening) = CapturedLog::capture();
     for (number, (case, certificate, expected)) in (1_u8..).zip([
         ("revoked", revoked, Some("RevokedCertificate")),
-        ("of nobody", Ca::new("foreign").agent(|_| {}), Some("UntrustedCertificate")),
+        ("without an agent name", Ca::new("foreign").agent(|_| {}), Some("UntrustedCertificate")),
         (
             "of another cluster",
             own.agent(|it| it.subject_alt_names = vec![uri("opamp://d/a/b/c")]),

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{TestAuthenticator, certificates::Ca, fleet, secret, visitor};
+use super::{TestAuthenticator, certificates::Ca, client, fleet, secret};
 use crate::{
     certificates::{client_ca_owners::OWNERS_NAME, config_maps::config_map, tests::at},
     kubernetes::ObjectKey,
@@ -33,7 +33,7 @@ async fn name_cas(bench: &TestAuthenticator, namespaces: &[&str], second: i64) {
 async fn second_namespace_that_names_a_ca_neither_blocks_nor_takes_its_agents() {
     let root = Ca::new("root");
     let intermediate = root.below("intermediate");
-    let agent = visitor().with(&[intermediate.client(|_| {}), intermediate.certificate.clone()]);
+    let agent = client().with(&[intermediate.client(|_| {}), intermediate.certificate.clone()]);
     for (case, own, copied) in
         [("same CA", &root, &root), ("its intermediate", &root, &intermediate), ("its root", &intermediate, &root)]
     {
@@ -50,7 +50,7 @@ async fn second_namespace_that_names_a_ca_neither_blocks_nor_takes_its_agents() 
 #[tokio::test(start_paused = true)]
 async fn namespace_keeps_its_ca_while_its_fleet_is_deleted() {
     let ca = Ca::new("corporate");
-    let (bench, agent) = (bench(&ca, &ca).await, visitor().with(&[ca.client(|_| {})]));
+    let (bench, agent) = (bench(&ca, &ca).await, client().with(&[ca.client(|_| {})]));
     name_cas(&bench, &["telemetry"], 0).await;
     name_cas(&bench, &["bank"], 1).await;
     assert_eq!(bench.authenticate(&agent).await, "401");

@@ -82,22 +82,22 @@ impl TestAuthenticator {
         Self { server, authenticator, catalog, trust, _stop: stop.drop_guard() }
     }
 
-    async fn principal(&self, visitor: &TestClient) -> Result<Arc<Principal>, ConnectionRefusal> {
-        self.authenticator.authenticate(&visitor.headers, &visitor.peer, now()).await
+    async fn principal(&self, client: &TestClient) -> Result<Arc<Principal>, ConnectionRefusal> {
+        self.authenticator.authenticate(&client.headers, &client.peer, now()).await
     }
 
     /// Returns the identity, or the status code of the refusal.
-    async fn authenticate(&self, visitor: &TestClient) -> String {
-        match self.principal(visitor).await {
+    async fn authenticate(&self, client: &TestClient) -> String {
+        match self.principal(client).await {
             Ok(principal) => principal.identity.to_string(),
             Err(refusal) => code(&refusal).into(),
         }
     }
 
     /// Waits until the client gets this answer.
-    async fn until(&self, visitor: &TestClient, expected: &str) {
+    async fn until(&self, client: &TestClient, expected: &str) {
         let wait = async {
-            while self.authenticate(visitor).await != expected {
+            while self.authenticate(client).await != expected {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
@@ -127,7 +127,7 @@ impl TestClient {
         Self { headers: HeaderMap::new(), peer }
     }
 
-    fn showing(mut self, authorization: &str) -> Self {
+    fn with_authorization(mut self, authorization: &str) -> Self {
         self.headers.append(AUTHORIZATION, HeaderValue::from_bytes(authorization.as_bytes()).unwrap());
         self
     }
@@ -138,16 +138,16 @@ impl TestClient {
     }
 }
 
-fn visitor() -> TestClient {
+fn client() -> TestClient {
     TestClient::from([192, 0, 2, 1])
 }
 
 fn bearer(token: &str) -> TestClient {
-    visitor().showing(&format!("Bearer {token}"))
+    client().with_authorization(&format!("Bearer {token}"))
 }
 
 fn basic(pair: &str) -> TestClient {
-    visitor().showing(&format!("Basic {}", STANDARD.encode(pair)))
+    client().with_authorization(&format!("Basic {}", STANDARD.encode(pair)))
 }
 
 /// Returns a token of a ServiceAccount for this audience, valid for one hour.
@@ -193,11 +193,11 @@ impl CapturedLog {
     /// Returns these fields of each audit line since the last call, separated by spaces.
     pub(crate) fn take_audit_fields(&self, fields: &[&str]) -> Vec<String> {
         let lines = self.all().into_iter().filter(|line| line["target"] == "opamp_operator::audit");
-        let told =
+        let reported =
             lines.map(|line| fields.iter().map(|it| line["fields"][it].to_string()).collect::<Vec<_>>().join(" "));
-        let told = told.map(|line| line.replace('"', "")).collect();
+        let reported = reported.map(|line| line.replace('"', "")).collect();
         self.0.lock().clear();
-        told
+        reported
     }
 }
 

@@ -47,8 +47,8 @@ async fn concurrent_requests_with_the_same_token_share_one_token_review() {
     let bench = bench().await;
     let token = numbered(1);
     bench.server.know(&token, USER, &["opamp.dev"]);
-    let visitor = bearer(&token);
-    let answers = futures::future::join_all((0..200).map(|_| bench.authenticate(&visitor))).await;
+    let client = bearer(&token);
+    let answers = futures::future::join_all((0..200).map(|_| bench.authenticate(&client))).await;
     assert!(answers.iter().all(|answer| answer == ACCOUNT), "{answers:?}");
     assert_eq!(bench.server.reviews().len(), 1);
 }
@@ -56,11 +56,11 @@ async fn concurrent_requests_with_the_same_token_share_one_token_review() {
 #[tokio::test(start_paused = true)]
 async fn failure_limit_bounds_token_reviews_per_address() {
     let bench = bench().await;
-    let visitors: Vec<_> = (0..300).map(|number| bearer(&numbered(number))).collect();
-    let mut answers = futures::future::join_all(visitors.iter().map(|visitor| bench.authenticate(visitor))).await;
+    let clients: Vec<_> = (0..300).map(|number| bearer(&numbered(number))).collect();
+    let mut answers = futures::future::join_all(clients.iter().map(|client| bench.authenticate(client))).await;
     answers.sort();
     let asked = bench.server.reviews().len();
-    assert!(asked <= 10 + 16, "ten failures, and what was under way: {asked}");
+    assert!(asked <= 10 + 16, "ten failures and the concurrent reviews: {asked}");
     answers.dedup();
     assert_eq!(answers, ["401", "429"]);
 }
@@ -69,8 +69,8 @@ async fn failure_limit_bounds_token_reviews_per_address() {
 async fn disconnect_during_token_review_counts_as_authentication_failure() {
     let bench = bench().await;
     for number in 0..10 {
-        let visitor = bearer(&numbered(number));
-        assert!(timeout(Duration::from_millis(1), bench.authenticate(&visitor)).await.is_err(), "attempt {number}");
+        let client = bearer(&numbered(number));
+        assert!(timeout(Duration::from_millis(1), bench.authenticate(&client)).await.is_err(), "attempt {number}");
     }
     assert_eq!(bench.authenticate(&bearer(&numbered(10))).await, "429");
     assert_eq!(bench.server.reviews().len(), 10);
@@ -82,9 +82,9 @@ async fn token_reviews_have_a_total_rate_limit() {
     let mut codes = std::collections::BTreeMap::new();
     for number in 0..1_000_u32 {
         let [_, _, high, low] = number.to_be_bytes();
-        let visitor =
-            TestClient::from([10, 0, high, low]).showing(&format!("Bearer {}", numbered(number.try_into().unwrap())));
-        *codes.entry(bench.authenticate(&visitor).await).or_insert(0) += 1;
+        let client = TestClient::from([10, 0, high, low])
+            .with_authorization(&format!("Bearer {}", numbered(number.try_into().unwrap())));
+        *codes.entry(bench.authenticate(&client).await).or_insert(0) += 1;
     }
     let asked = bench.server.reviews().len();
     // Each review advances the clock of the runtime by 2 ms.
@@ -113,7 +113,7 @@ async fn cached_token_reviews_stay_valid_while_the_api_server_is_unavailable() {
             assert_eq!(bench.authenticate(&bearer(&known)).await, ACCOUNT, "{case}");
             assert_eq!(bench.authenticate(&bearer(&new)).await, "503", "{case}");
         }
-        assert_eq!(bench.server.reviews().len(), 0, "{case}: it is left alone for a second");
+        assert_eq!(bench.server.reviews().len(), 0, "{case}: no review for a second");
         bench.server.review(Reviewing::Well);
         bench.until(&bearer(&new), ACCOUNT).await;
     }
@@ -125,11 +125,11 @@ async fn token_review_queue_timeout_does_not_count_as_api_server_outage() {
     bench.server.review(Reviewing::Slow);
     let tokens: Vec<_> = (0..400).map(numbered).collect();
     tokens.iter().for_each(|token| bench.server.know(token, USER, &["opamp.dev"]));
-    let visitors: Vec<_> = tokens.iter().map(|token| bearer(token)).collect();
-    let answers = futures::future::join_all(visitors.iter().map(|visitor| bench.authenticate(visitor))).await;
+    let clients: Vec<_> = tokens.iter().map(|token| bearer(token)).collect();
+    let answers = futures::future::join_all(clients.iter().map(|client| bench.authenticate(client))).await;
     let accepted = answers.iter().filter(|answer| *answer == ACCOUNT).count();
     assert!((100..200).contains(&accepted), "16 at a time for two seconds: {accepted}");
-    assert_eq!(bench.authenticate(&visitors[399]).await, ACCOUNT, "the API server is asked again at once");
+    assert_eq!(bench.authenticate(&clients[399]).await, ACCOUNT, "the API server is asked again at once");
 }
 
 #[tokio::test(start_paused = true)]

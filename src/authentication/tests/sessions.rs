@@ -7,7 +7,7 @@ use opamp::InstanceUid;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{TOKEN, TestAuthenticator, account_token, bearer, certificates::Ca, fleet, secret, token_secret, visitor};
+use super::{TOKEN, TestAuthenticator, account_token, bearer, certificates::Ca, client, fleet, secret, token_secret};
 use crate::{api::FLEET_LABEL, authentication::principal::Principal};
 
 fn edge(client_cas: &Value) -> Value {
@@ -27,19 +27,19 @@ fn is_valid(bench: &TestAuthenticator, principal: &Arc<Principal>) -> bool {
     bench.authenticator.is_valid(principal, Timestamp::now())
 }
 
-/// Runs `taken_away`, which ends the access of a client, and checks that sessions are notified within a second.
-async fn ends(case: &str, bench: &TestAuthenticator, principal: &Arc<Principal>, taken_away: impl FnOnce()) {
+/// Runs `remove_access`, which ends the access of a client, and checks that sessions are notified within a second.
+async fn ends(case: &str, bench: &TestAuthenticator, principal: &Arc<Principal>, remove_access: impl FnOnce()) {
     assert!(is_valid(bench, principal), "{case}");
     let mut changed = bench.authenticator.changed();
     changed.mark_unchanged();
-    taken_away();
-    let told = async {
+    remove_access();
+    let reported = async {
         changed.changed().await.unwrap();
         while is_valid(bench, principal) {
             changed.changed().await.unwrap();
         }
     };
-    assert!(timeout(Duration::from_secs(1), told).await.is_ok(), "{case}");
+    assert!(timeout(Duration::from_secs(1), reported).await.is_ok(), "{case}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,7 +49,7 @@ async fn session_ends_when_its_enrollment_token_changes_or_is_deleted() {
         ("bound to another fleet", token_secret("telemetry", "edge", Some("core"), &json!({"token": TOKEN}))),
         ("bound to none", token_secret("telemetry", "edge", None, &json!({"token": TOKEN}))),
         ("expired", edge_token(&json!({"token": TOKEN, "expiresAt": "2020-01-01T00:00:00Z"}))),
-        ("unclear until when", edge_token(&json!({"token": TOKEN, "expiresAt": "soon"}))),
+        ("invalid expiry", edge_token(&json!({"token": TOKEN, "expiresAt": "soon"}))),
     ] {
         let bench = bench().await;
         let principal = bench.principal(&bearer(TOKEN)).await.unwrap();
@@ -70,7 +70,7 @@ async fn session_continues_while_one_secret_contains_its_token() {
     bench.server.put(twin);
     bench.server.put(thief);
     bench.until(&bearer(TOKEN), "401").await;
-    assert!(is_valid(&bench, &principal), "nobody else ends it by writing the token into a Secret");
+    assert!(is_valid(&bench, &principal), "a copy of the token does not end the session");
     bench.server.delete("bank", "thief");
     bench.until(&bearer(TOKEN), "token:telemetry/edge").await;
     let changed = bench.authenticator.changed();
@@ -93,7 +93,7 @@ async fn session_ends_at_the_current_expiry_of_its_enrollment_token() {
     let is_valid = |now| bench.authenticator.is_valid(&principal, now);
     assert!(is_valid(expires - Duration::from_secs(1)) && !is_valid(expires));
     put(expires + Duration::from_secs(60)).await;
-    assert!(is_valid(expires), "the Secret says until when, not the session");
+    assert!(is_valid(expires), "the Secret defines the expiry");
 }
 
 #[tokio::test(start_paused = true)]
@@ -118,15 +118,15 @@ async fn session_ends_when_its_password_changes() {
 
 #[tokio::test(start_paused = true)]
 async fn session_ends_when_its_certificate_is_revoked_or_the_ca_is_replaced() {
-    let (former, next) = (Ca::new("opamp"), Ca::new("opamp 2"));
+    let (previous, next) = (Ca::new("opamp"), Ca::new("opamp 2"));
     for replaced in [false, true] {
         let bench = bench().await;
-        bench.trust.apply(&former.published());
-        let certificate = former.agent(|_| {});
-        let principal = bench.principal(&visitor().with(std::slice::from_ref(&certificate))).await.unwrap();
-        let after = if replaced { next.published() } else { former.revoking(&certificate) };
+        bench.trust.apply(&previous.published());
+        let certificate = previous.agent(|_| {});
+        let principal = bench.principal(&client().with(std::slice::from_ref(&certificate))).await.unwrap();
+        let after = if replaced { next.published() } else { previous.revoking(&certificate) };
         ends(if replaced { "replaced" } else { "revoked" }, &bench, &principal, || bench.trust.apply(&after)).await;
-        assert_eq!(bench.authenticate(&visitor().with(&[certificate])).await, "401");
+        assert_eq!(bench.authenticate(&client().with(&[certificate])).await, "401");
     }
 }
 
@@ -135,17 +135,17 @@ async fn session_ends_when_the_fleet_or_the_secret_removes_the_client_ca() {
     let corporate = Ca::new("corporate");
     let names = edge(&json!([{"secretRef": {"name": "corporate"}}]));
     let ca = |pem: &str| secret("telemetry", "corporate", "Opaque", &json!({}), &json!({"ca.crt": pem}));
-    let member = visitor().with(&[corporate.client(|_| {})]);
+    let member = client().with(&[corporate.client(|_| {})]);
     for case in ["not named", "deleted", "replaced", "no CA any more"] {
         let bench = TestAuthenticator::new(vec![fleet("telemetry", "edge", &names)], vec![ca(&corporate.pem)]).await;
         let principal = bench.principal(&member).await.unwrap();
-        let taken_away = || match case {
+        let remove_access = || match case {
             "not named" => bench.catalog.publish(vec![fleet("telemetry", "edge", &edge(&json!([])))]),
             "deleted" => bench.server.delete("telemetry", "corporate"),
             "replaced" => bench.server.put(ca(&Ca::new("corporate").pem)),
             _ => bench.server.put(ca("canary")),
         };
-        ends(case, &bench, &principal, taken_away).await;
+        ends(case, &bench, &principal, remove_access).await;
         assert_eq!(bench.authenticate(&member).await, "401", "{case}");
     }
 }
@@ -155,7 +155,7 @@ async fn client_ca_secret_can_be_created_after_the_fleet() {
     let corporate = Ca::new("corporate");
     let bench = bench().await;
     bench.catalog.publish(vec![fleet("telemetry", "edge", &edge(&json!([{"secretRef": {"name": "corporate"}}])))]);
-    let member = visitor().with(&[corporate.client(|_| {})]);
+    let member = client().with(&[corporate.client(|_| {})]);
     assert_eq!(bench.authenticate(&member).await, "401");
     bench.server.put(secret("telemetry", "corporate", "Opaque", &json!({}), &json!({"ca.crt": corporate.pem})));
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -171,10 +171,10 @@ async fn session_ends_when_its_service_account_token_or_certificate_expires() {
     bench.trust.apply(&own.published());
     let token = account_token("telemetry", "collector", "opamp.dev");
     bench.server.know(&token, "system:serviceaccount:telemetry:collector", &["opamp.dev"]);
-    let issued = visitor().with(&[own.agent(|_| {})]);
-    let member = visitor().with(&[corporate.client(|_| {})]);
-    for (case, visitor) in [("account", bearer(&token)), ("certificate", issued), ("client CA", member)] {
-        let principal = bench.principal(&visitor).await.unwrap();
+    let issued = client().with(&[own.agent(|_| {})]);
+    let member = client().with(&[corporate.client(|_| {})]);
+    for (case, client) in [("account", bearer(&token)), ("certificate", issued), ("client CA", member)] {
+        let principal = bench.principal(&client).await.unwrap();
         let expires = principal.expires.unwrap();
         for (moment, expected) in [(Timestamp::now(), true), (expires - Duration::from_secs(1), true), (expires, false)]
         {
@@ -191,7 +191,7 @@ async fn repeated_refusals_for_a_fleet_publish_one_event() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     for _ in 0..5 {
         assert_eq!(bench.authenticate(&bearer("token-that-expired")).await, "401");
-        assert_eq!(bench.authenticate(&bearer("token-of-nobody-here")).await, "401");
+        assert_eq!(bench.authenticate(&bearer("token-of-no_agents-here")).await, "401");
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     let events = bench.server.events();

@@ -36,7 +36,7 @@ fn issue(authority: &CertificateAuthority, key: &PublicKey, seconds: i64) -> Iss
 }
 
 /// Returns the Secret of agent 1 with a key that the operator generated.
-fn operator_born() -> Secret {
+fn with_operator_key() -> Secret {
     let (key, pair) = PrivateKey::generate().unwrap();
     let public = PublicKey::of(&pair).unwrap();
     holder(1).issued_secret(&key, &public.id(), &issue(&authority(), &public, 0))
@@ -84,11 +84,11 @@ fn issued_certificate_is_added_to_the_request_secret() {
     let issued = issue(&authority, request.key(), 0);
     let answered = patched(&secret, &AgentCertificate::read(&secret).unwrap().issue_patch(&issued, Signer::Operator));
     let read = AgentCertificate::read(&answered).unwrap();
-    let given = read.issued.clone().unwrap();
+    let granted = read.issued.clone().unwrap();
     assert!(!read.needs_answer());
     assert_eq!(read.request, None, "not needed any more");
-    assert_eq!((&*given.chain, &*given.ca), (issued.chain.as_str(), issued.ca.as_str()));
-    assert_eq!((&given.certificate.serial, given.certificate.issuer), (&issued.serial, authority.fields().key));
+    assert_eq!((&*granted.chain, &*granted.ca), (issued.chain.as_str(), issued.ca.as_str()));
+    assert_eq!((&granted.certificate.serial, granted.certificate.issuer), (&issued.serial, authority.fields().key));
     assert_eq!(answered.annotations()[SERIAL_ANNOTATION], issued.serial.to_string());
     assert!(!answered.data.unwrap().contains_key("tls.key"));
 }
@@ -131,7 +131,7 @@ fn refusal_remains_until_the_agent_requests_again() {
 
 #[test]
 fn certificate_debug_output_hides_the_operator_generated_key() {
-    let secret = operator_born();
+    let secret = with_operator_key();
     let read = AgentCertificate::read(&secret).unwrap();
     assert_eq!((read.origin, read.needs_answer()), (KeyOrigin::Operator, false));
     let key = read.private_key.as_ref().unwrap();
@@ -142,7 +142,7 @@ fn certificate_debug_output_hides_the_operator_generated_key() {
 
 #[test]
 fn rejects_invalid_certificate_secrets() {
-    let good = operator_born();
+    let good = with_operator_key();
     let change = |change: &dyn Fn(&mut Secret)| {
         let mut secret = good.clone();
         change(&mut secret);
@@ -153,7 +153,7 @@ fn rejects_invalid_certificate_secrets() {
             secret.data.as_mut().unwrap().insert(key.into(), ByteString(value.clone()));
         })
     };
-    let foreign = operator_born();
+    let foreign = with_operator_key();
     let of_foreign = |key: &str| foreign.data.as_ref().unwrap()[key].0.clone();
     let authority = authority().chain().into_bytes();
     for (case, secret, expected) in [
@@ -177,7 +177,7 @@ fn rejects_invalid_certificate_secrets() {
         ("a huge key", value("tls.key", vec![b'a'; 20_000]), StoredError::TooLarge("tls.key")),
         ("a huge request", value("csr", vec![b'a'; 20_000]), StoredError::TooLarge("csr")),
         ("a huge chain", value("tls.crt", vec![b'a'; 40_000]), StoredError::TooLarge("tls.crt")),
-        ("another's certificate", value("tls.crt", of_foreign("tls.crt")), StoredError::Certificate("tls.crt")),
+        ("foreign certificate", value("tls.crt", of_foreign("tls.crt")), StoredError::Certificate("tls.crt")),
         ("a CA's certificate", value("tls.crt", authority.clone()), StoredError::Certificate("tls.crt")),
         ("no certificate", value("tls.crt", b"canary".to_vec()), StoredError::Certificate("tls.crt")),
         ("no CA", value("ca.crt", b"canary".to_vec()), StoredError::Certificate("ca.crt")),
@@ -186,7 +186,7 @@ fn rejects_invalid_certificate_secrets() {
             change(&|secret| secret.metadata.namespace = Some("bank".into())),
             StoredError::Certificate("tls.crt"),
         ),
-        ("another's former", value("previous.crt", of_foreign("tls.crt")), StoredError::Certificate("previous.crt")),
+        ("foreign previous", value("previous.crt", of_foreign("tls.crt")), StoredError::Certificate("previous.crt")),
     ] {
         let error = AgentCertificate::read(&secret).unwrap_err();
         assert_eq!(error, expected, "{case}");
@@ -196,7 +196,7 @@ fn rejects_invalid_certificate_secrets() {
 
 #[test]
 fn long_refusal_is_shortened_and_invalid_renewal_serial_is_ignored() {
-    let mut secret = operator_born();
+    let mut secret = with_operator_key();
     secret.annotations_mut().insert(REFUSED_ANNOTATION.into(), "x".repeat(5_000));
     secret.annotations_mut().insert("opamp.dev/renew".into(), "not hexadecimal".into());
     let read = AgentCertificate::read(&secret).unwrap();
@@ -221,7 +221,7 @@ fn forged_certificate_with_a_copied_serial_has_another_issuer_key() {
     let read = AgentCertificate::read(&secret).unwrap();
     let held: Vec<_> = read.certificates().collect();
     assert_eq!((held.len(), &held[0].serial), (1, &victim.serial));
-    assert_ne!(held[0].issuer, authority.fields().key, "its number says nothing of our certificates");
+    assert_ne!(held[0].issuer, authority.fields().key, "the serial number belongs to another issuer");
     let genuine = holder(1).issued_secret(&key, &key.id().unwrap(), &victim);
     let genuine = AgentCertificate::read(&genuine).unwrap();
     assert!(genuine.certificates().all(|held| held.issuer == authority.fields().key));

@@ -19,7 +19,7 @@ fn request(change: impl FnOnce(&mut CertificateParams)) -> String {
     parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap()
 }
 
-fn nobody(_: &InstanceUid) -> bool {
+fn no_agents(_: &InstanceUid) -> bool {
     false
 }
 
@@ -129,14 +129,14 @@ fn rejects_csr_that_names_another_agent() {
         ("its own as DNS name", dns(&own), Ok(())),
         ("its own, and a tenant", both(&own, &stranger), Ok(())),
         ("no UUID", subject(DnType::CommonName, "collector"), Ok(())),
-        ("another's as common name", subject(DnType::CommonName, &other), refused),
-        ("another's as serial number", subject(serial_number(), &other), refused),
-        ("another's as unit", subject(DnType::OrganizationalUnitName, &other), refused),
-        ("another's as URN", uri(format!("urn:uuid:{other}")), refused),
-        ("another's as DNS name", dns(&other), refused),
-        ("its own, and another's", both(&own, &other), refused),
-        ("a stranger's alone", subject(DnType::CommonName, &stranger), refused),
-        ("another's former name", uri(name(2).to_string()), refused),
+        ("foreign UID as common name", subject(DnType::CommonName, &other), refused),
+        ("foreign UID as serial number", subject(serial_number(), &other), refused),
+        ("foreign UID as unit", subject(DnType::OrganizationalUnitName, &other), refused),
+        ("foreign UID as URN", uri(format!("urn:uuid:{other}")), refused),
+        ("foreign UID as DNS name", dns(&other), refused),
+        ("its own, and a foreign UID", both(&own, &other), refused),
+        ("only an unknown UUID", subject(DnType::CommonName, &stranger), refused),
+        ("foreign previous name", uri(name(2).to_string()), refused),
     ] {
         assert_eq!(check(pem).map(|_| ()), expected, "{case}");
     }
@@ -148,7 +148,7 @@ fn rejects_csr_with_too_many_identifiers() {
         parameters.subject_alt_names =
             (1..=17).map(|number| SanType::URI(format!("urn:uuid:{}", uid(number)).try_into().unwrap())).collect();
     });
-    let refusal = CertificateRequest::check(crowd.as_bytes(), uid(1), nobody).unwrap_err();
+    let refusal = CertificateRequest::check(crowd.as_bytes(), uid(1), no_agents).unwrap_err();
     assert_eq!(refusal, CsrError::TooManyIdentifiers);
 }
 

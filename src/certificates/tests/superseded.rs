@@ -60,8 +60,8 @@ fn secret_in_another_namespace_does_not_supersede_a_certificate() {
     (longest.not_before, longest.not_after) = (rcgen::date_time_ymd(2098, 1, 1), rcgen::date_time_ymd(2099, 1, 1));
     let chain = longest.self_signed(&pair).unwrap().pem();
     let key = PrivateKey::from_pem(pair.serialize_pem());
-    let given = Issued { ca: chain.clone(), chain, serial: Serial::random(), not_after: at(600) };
-    let secret = holder(1).issued_secret(&key, &key.id().unwrap(), &given);
+    let granted = Issued { ca: chain.clone(), chain, serial: Serial::random(), not_after: at(600) };
+    let secret = holder(1).issued_secret(&key, &key.id().unwrap(), &granted);
     let certificates = CertificateCache::new(&Scope::All);
     certificates.apply_event(&None, Event::Apply(elsewhere(&secret)));
     assert!(certificates.identify(&trust, &own, at(0)).is_ok());
@@ -69,7 +69,7 @@ fn secret_in_another_namespace_does_not_supersede_a_certificate() {
     assert_eq!(
         certificates.identify(&trust, &own, at(0)),
         Err(ClientCertificateError::Superseded),
-        "one of its own does"
+        "a Secret in the same namespace supersedes it"
     );
 }
 
@@ -82,8 +82,8 @@ fn copied_external_certificate_keeps_the_identity_of_the_original_secret() {
     let chain = nameless.signed_by(&pair, others.issuer()).unwrap().pem();
     let certificate = read_certificates(chain.as_bytes()).unwrap().remove(0);
     let key = PrivateKey::from_pem(pair.serialize_pem());
-    let given = Issued { chain, ca: others.chain(), serial: Serial::random(), not_after: at(600) };
-    let mut own = holder(1).issued_secret(&key, &key.id().unwrap(), &given);
+    let granted = Issued { chain, ca: others.chain(), serial: Serial::random(), not_after: at(600) };
+    let mut own = holder(1).issued_secret(&key, &key.id().unwrap(), &granted);
     own.annotations_mut().insert("opamp.dev/issuer".into(), "CertManager".into());
     own.metadata.creation_timestamp = Some(Time(at(0)));
     let copy = elsewhere(&own);
@@ -99,7 +99,7 @@ fn copied_external_certificate_keeps_the_identity_of_the_original_secret() {
         certificates.apply_event(&None, Event::Delete(own.clone()));
         assert!(
             !certificates.is_still_valid(&trust, &found.identity, found.issuer, found.serial.as_bytes()),
-            "whoever was let in by its own Secret goes with it"
+            "the session ends with the original Secret"
         );
     }
 }
@@ -108,7 +108,8 @@ fn copied_external_certificate_keeps_the_identity_of_the_original_secret() {
 fn certificate_is_valid_until_its_successor_is_used() {
     let authority = authority();
     let trust = trusting(&authority);
-    let ((former, former_secret), (later, later_secret)) = (issued(&authority, 0, 600), issued(&authority, 300, 600));
+    let ((previous, previous_secret), (later, later_secret)) =
+        (issued(&authority, 0, 600), issued(&authority, 300, 600));
     let certificates = CertificateCache::new(&Scope::All);
     let identify = |certificate| {
         let found = certificates.identify(&trust, certificate, at(310));
@@ -116,19 +117,19 @@ fn certificate_is_valid_until_its_successor_is_used() {
     };
     let expected = Ok(Some(super::uid(1)));
     certificates.apply_event(&None, Event::Init);
-    certificates.apply_event(&None, Event::InitApply(former_secret.clone()));
+    certificates.apply_event(&None, Event::InitApply(previous_secret.clone()));
     certificates.apply_event(&None, Event::InitDone);
-    assert_eq!(identify(&former), expected, "the only one");
-    assert_eq!(identify(&later), expected, "one that this replica has not heard of yet");
+    assert_eq!(identify(&previous), expected, "the only one");
+    assert_eq!(identify(&later), expected, "not in the cache yet");
     certificates.apply_event(&None, Event::Apply(later_secret.clone()));
-    assert_eq!((identify(&former), identify(&later)), (expected, expected), "neither is used yet");
-    certificates.apply_event(&None, Event::Delete(former_secret));
-    assert_eq!(identify(&former), Err(ClientCertificateError::Superseded), "the later one was used");
+    assert_eq!((identify(&previous), identify(&later)), (expected, expected), "neither is used yet");
+    certificates.apply_event(&None, Event::Delete(previous_secret));
+    assert_eq!(identify(&previous), Err(ClientCertificateError::Superseded), "the later one was used");
     assert_eq!(identify(&later), expected);
     certificates.apply_event(&None, Event::Delete(later_secret));
-    assert_eq!(identify(&former), expected, "nothing is known of any, such as after a restore of the namespace");
+    assert_eq!(identify(&previous), expected, "no Secret exists, as after a restore");
     let (shorter, shorter_secret) = issued(&authority, 300, 60);
     certificates.apply_event(&None, Event::Apply(shorter_secret));
-    assert_eq!(identify(&former), Err(ClientCertificateError::Superseded), "its successor ends before it");
+    assert_eq!(identify(&previous), Err(ClientCertificateError::Superseded), "its successor ends before it");
     assert_eq!(identify(&shorter), expected);
 }

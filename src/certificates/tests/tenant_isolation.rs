@@ -50,7 +50,7 @@ fn copied(secret: &Secret) -> Secret {
     copy
 }
 
-fn nobody() -> TrustSnapshot {
+fn no_trust() -> TrustSnapshot {
     TrustSnapshot::default()
 }
 
@@ -62,13 +62,13 @@ fn copied_secret_neither_changes_the_identity_nor_extends_access() {
     let copy = copied(&own);
     for (case, first, second) in [("the copy comes later", &own, &copy), ("the copy is seen first", &copy, &own)] {
         let certificates = CertificateCache::new(&Scope::All);
-        let identify = || certificates.identify(&nobody(), &certificate, at(10));
+        let identify = || certificates.identify(&no_trust(), &certificate, at(10));
         certificates.apply_event(&None, Event::Apply(first.clone()));
         certificates.apply_event(&None, Event::Apply(second.clone()));
         let found = identify().unwrap();
         assert_eq!(found.identity.to_string(), format!("certificate:telemetry/edge/{}", super::uid(1)), "{case}");
         assert!(
-            certificates.is_still_valid(&nobody(), &found.identity, found.issuer, found.serial.as_bytes()),
+            certificates.is_still_valid(&no_trust(), &found.identity, found.issuer, found.serial.as_bytes()),
             "{case}"
         );
         certificates.apply_event(&None, Event::Delete(copy.clone()));
@@ -76,7 +76,7 @@ fn copied_secret_neither_changes_the_identity_nor_extends_access() {
         certificates.apply_event(&None, Event::Apply(copy.clone()));
         certificates.apply_event(&None, Event::Delete(own.clone()));
         assert!(
-            !certificates.is_still_valid(&nobody(), &found.identity, found.issuer, found.serial.as_bytes()),
+            !certificates.is_still_valid(&no_trust(), &found.identity, found.issuer, found.serial.as_bytes()),
             "{case}: it ends with its own Secret"
         );
     }
@@ -89,11 +89,11 @@ fn certificate_for_the_same_key_in_another_namespace_does_not_supersede() {
     let certificate = crate::certificates::pem::read_certificates(issued.chain.as_bytes()).unwrap().remove(0);
     let bundle = vec![own.certificate().clone()];
     let published = TrustedAuthorities { cluster: "c".into(), bundle, issuers: BTreeSet::from([own.fields().key]) };
-    let trust = nobody().with_config_map(&published.to_config_map("opamp-system")).unwrap();
+    let trust = no_trust().with_config_map(&published.to_config_map("opamp-system")).unwrap();
     let longer = stored(&request, &signed(&request, &foreign, 6_000));
     for (case, secret, expected) in [
         ("of another namespace", copied(&longer), None),
-        ("of its own", longer, Some(ClientCertificateError::Superseded)),
+        ("of the same namespace", longer, Some(ClientCertificateError::Superseded)),
     ] {
         let certificates = CertificateCache::new(&Scope::All);
         certificates.apply_event(&None, Event::Apply(secret));

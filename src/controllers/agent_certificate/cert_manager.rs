@@ -92,7 +92,7 @@ impl CertManager<'_> {
         Ok(unless_outdated(served)?.is_none_or(|list| list.resources.iter().all(|it| it.kind != "CertificateRequest")))
     }
 
-    /// Requests a certificate, or checks the existing request. Returns the patch that stores the answer, if there is one.
+    /// Requests a certificate, or checks the existing request. Returns the patch that stores the answer, if any.
     pub(super) async fn request(
         &self,
         secret: &AgentCertificate,
@@ -114,7 +114,7 @@ impl CertManager<'_> {
             Err(error) => IssuerResponse::Pending(Some(request_failure_message(&error))),
         };
         let patch = match response {
-            IssuerResponse::Issued(issued) => secret.issue_patch(&issued, Signer::External),
+            IssuerResponse::Issued(signed) => secret.issue_patch(&signed, Signer::External),
             IssuerResponse::Refused(why) => secret.refusal_patch(&why, now),
             // Without a message, the issuer may not have seen this request yet, so the fleet's finding stays.
             IssuerResponse::Pending(why) => {
@@ -334,9 +334,9 @@ mod tests {
             assert_eq!(found.err(), expected, "{case}");
         }
         let (chain, ca) = (issued.chain.as_bytes(), issued.ca.as_bytes());
-        let unfit = accept(chain, ca, key, &name(2), at(0)).unwrap_err();
+        let rejection = accept(chain, ca, key, &name(2), at(0)).unwrap_err();
         assert_eq!(accept(chain, ca, key, &name(1), at(0)).unwrap(), issued);
         assert_eq!(accept(&[chain, ca].concat(), b"", key, &name(1), at(0)).unwrap().ca, issued.ca);
-        assert_eq!(unfit, CertificateRejection::CsrPolicyViolation(CsrPolicyViolation::Subject), "another's name");
+        assert_eq!(rejection, CertificateRejection::CsrPolicyViolation(CsrPolicyViolation::Subject), "foreign name");
     }
 }

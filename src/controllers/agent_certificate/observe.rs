@@ -89,14 +89,14 @@ pub(super) fn triggers(context: &CertificateContext) -> BoxStream<'_, Namespaced
         let previous = std::mem::replace(&mut known, issuing_fleets(&context.catalog.load()));
         if previous == known { BTreeSet::new() } else { all_agents(context) }
     });
-    let changes = [
+    let sources = [
         BroadcastStream::new(context.agents.changes()).map(move |it| changed(it.ok().map(|it| it.uid))).boxed(),
         BroadcastStream::new(context.certificates.subscribe_to_agents()).map(move |uid| changed(uid.ok())).boxed(),
         WatchStream::new(context.trust.subscribe_to_changes()).map(|_| revoked_agents(context)).boxed(),
         WatchStream::new(context.ca.subscribe()).map(|_| all_agents(context)).boxed(),
         fleets.boxed(),
     ];
-    stream::select_all(changes).flat_map(stream::iter).boxed()
+    stream::select_all(sources).flat_map(stream::iter).boxed()
 }
 
 /// Returns everything that the plans read from the fleets.

@@ -20,7 +20,7 @@ use crate::{
 /// How long an agent may take to send a CSR before the operator generates a key for it.
 const CSR_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a new Secret is kept before its request is refused or the Secret is deleted. The leader may see a Secret
-/// before the settings of its fleet. A Secret that is no longer needed still counts towards the limit of keys per agent.
+/// before the settings of its fleet. An unneeded Secret still counts towards the limit of keys per agent.
 const NEW_SECRET_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// How long an Agent object can be missing before its certificates are deleted. If a user has deleted the object by
 /// mistake, the operator creates it again when the agent sends a message.
@@ -56,7 +56,7 @@ pub(super) struct CertificatePlan {
 
 /// Plans the next steps for the Secrets that are not revoked.
 ///
-/// `orphans` records since when each Agent object has been missing. No stored object contains this time, so a new leader
+/// `orphans` records since when each Agent object has been missing. No object contains this time, so a new leader
 /// starts counting from zero.
 pub(super) fn plan(
     observed: &ObservedCertificates,

@@ -198,6 +198,6 @@ pub fn plan_revocation_list(
         return Ok(last);
     }
     added.into_iter().for_each(|entry| revocations.revoke(entry));
-    let list = revocations.sign(ca, number, now)?;
-    Ok(PublishedRevocations { number, signed_at: now, signed_by, revocations, list })
+    let pem = revocations.sign(ca, number, now)?;
+    Ok(PublishedRevocations { number, signed_at: now, signed_by, revocations, list: pem })
 }

@@ -154,10 +154,10 @@ impl CaReconciler<'_> {
         found: Option<ConfigMap>,
         ca: &SigningCa,
     ) -> Result<(), CaReconcileError> {
-        let last = found.as_ref().and_then(|it| PublishedRevocations::read(it).ok());
-        let (last, now) = (last.or_else(|| self.context.trust.snapshot().revocations().cloned()), Timestamp::now());
+        let stored = found.as_ref().and_then(|it| PublishedRevocations::read(it).ok());
+        let (stored, now) = (stored.or_else(|| self.context.trust.snapshot().revocations().cloned()), Timestamp::now());
         let missing = |list: &_| RevocationPlanner { list, ca, now }.all_missing_entries(self.context);
-        let list = plan_revocation_list(last, missing, &ca.authority, now)?;
+        let list = plan_revocation_list(stored, missing, &ca.authority, now)?;
         if list.revocations.free_entries(now) == 0 {
             tracing::error!("the revocation list is full; revoked Agents keep their finalizer until entries expire");
         }

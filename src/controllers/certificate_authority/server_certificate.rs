@@ -124,9 +124,9 @@ mod tests {
         for (case, secret, names, trusted, seconds, expected) in [
             ("none", None, &names, trusting(&[&own]), 0, Err(ReissueReason::Missing)),
             ("empty", Some(Secret::default()), &names, trusting(&[&own]), 0, Err(ReissueReason::Unusable)),
-            ("another's key", Some(another_key), &names, trusting(&[&own]), 0, Err(ReissueReason::Unusable)),
+            ("foreign key", Some(another_key), &names, trusting(&[&own]), 0, Err(ReissueReason::Unusable)),
             ("fresh", Some(good.clone()), &names, trusting(&[&own]), 60 * DAY - 1, Ok(())),
-            ("of a former CA", Some(good.clone()), &names, trusting(&[&other, &own]), 0, Ok(())),
+            ("of a previous CA", Some(good.clone()), &names, trusting(&[&other, &own]), 0, Ok(())),
             ("another name", Some(good.clone()), &more, trusting(&[&own]), 0, Err(ReissueReason::WrongNames)),
             ("CA gone", Some(good.clone()), &names, trusting(&[&other]), 0, Err(ReissueReason::Untrusted)),
             ("after two thirds", Some(good), &names, trusting(&[&own]), 60 * DAY, Err(ReissueReason::RenewalDue)),
@@ -146,10 +146,10 @@ mod tests {
 
     #[test]
     fn server_certificate_that_expires_with_a_previous_ca_is_renewed() {
-        let (former, names) = (authority(), server_names(&[], "opamp-system"));
-        let end = former.fields().not_after.as_second() - at(0).as_second();
+        let (previous, names) = (authority(), server_names(&[], "opamp-system"));
+        let end = previous.fields().not_after.as_second() - at(0).as_second();
         let (next, _) = CertificateAuthority::generate("c", at(end - DAY)).unwrap();
-        let (secret, trusted) = (made(&former, &names, end - DAY), trusting(&[&next, &former]));
+        let (secret, trusted) = (made(&previous, &names, end - DAY), trusting(&[&next, &previous]));
         let due = end - DAY + 57_600;
         for (seconds, expected) in [(due - 1, Ok(())), (due, Err(ReissueReason::RenewalDue))] {
             let found = check(Some(&secret), &names, &trusted, at(seconds)).map(|_| ());

@@ -142,8 +142,8 @@ fn ca_rotation_creates_a_new_ca_and_keeps_the_previous_one_trusted() {
 fn each_new_rotate_annotation_value_creates_one_ca() {
     let mut stored = Stored::default();
     let mut seen = vec![active(&stored.settle(0))];
-    for wish in ["one", "two", "two", "three"] {
-        stored.annotate(ROTATE_ANNOTATION, wish);
+    for request in ["one", "two", "two", "three"] {
+        stored.annotate(ROTATE_ANNOTATION, request);
         seen.push(active(&stored.settle(1)));
     }
     assert_eq!(seen[2], seen[3]);
@@ -236,8 +236,8 @@ fn ca_rotation_fails_when_the_bundle_is_full() {
         stored.settle(number);
     }
     let before = active(&stored.look(64).unwrap());
-    stored.annotate(ROTATE_ANNOTATION, "once too often");
+    stored.annotate(ROTATE_ANNOTATION, "one rotation too many");
     assert_eq!(stored.look(65).map(|_| ()), Err(CaStateError::BundleFull));
     stored.annotate(ROTATE_ANNOTATION, "63");
-    assert_eq!(active(&stored.look(66).unwrap()), before, "the wish was taken back");
+    assert_eq!(active(&stored.look(66).unwrap()), before, "the annotation was removed");
 }

@@ -101,7 +101,7 @@ impl Bench {
 async fn first_start_creates_all_ca_objects_and_second_start_writes_nothing() {
     let server = ApiServer::new();
     let bench = Bench::start(&server, &resources_of([]));
-    bench.until("all is there", |bench| bench.trust.snapshot().revocations().is_some()).await;
+    bench.until("all objects exist", |bench| bench.trust.snapshot().revocations().is_some()).await;
     assert_eq!(
         server.writes(),
         [
@@ -128,9 +128,9 @@ async fn submitted_csr_gets_a_trusted_certificate() {
     assert_eq!(asked.await, Ok(CertificateRequestSubmission::Pending));
     bench.until("it is answered", |bench| bench.issued(&uid(1)) == 1).await;
     bench.until("the CA is known", |bench| bench.trust.snapshot().cluster().is_some()).await;
-    let (found, given) = bench.offered(1).unwrap();
+    let (found, granted) = bench.offered(1).unwrap();
     assert!(found.private_key.is_none());
-    let certificate = crate::certificates::pem::read_certificates(given.chain.as_bytes()).unwrap().remove(0);
+    let certificate = crate::certificates::pem::read_certificates(granted.chain.as_bytes()).unwrap().remove(0);
     let known = bench.trust.snapshot().identify(&certificate, Timestamp::now()).unwrap();
     assert_eq!(known.identity.issued_to(), Some(uid(1)));
     assert_eq!(bench.certificates.find_holder(&certificate).unwrap().0, found);
@@ -166,15 +166,15 @@ async fn rejected_csr_write_is_reported_with_only_the_http_status() {
     let requests =
         CertificateRequestSubmitter::new(server.client(), CertificateCache::new(&Scope::All), TrustStore::new());
     let refused = requests.submit(&holder(1), &request(1), Validity::default(), Timestamp::now()).await.unwrap_err();
-    let told = "the certificate request could not be stored: the API server rejected it (403 Forbidden)";
-    assert_eq!((&refused, &*refused.to_string()), (&SubmitRequestError::Refused("403 Forbidden".into()), told));
+    let reported = "the certificate request could not be stored: the API server rejected it (403 Forbidden)";
+    assert_eq!((&refused, &*refused.to_string()), (&SubmitRequestError::Refused("403 Forbidden".into()), reported));
 }
 
 #[tokio::test(start_paused = true)]
 async fn revocation_is_published_within_1_second_and_restored_after_deletion() {
     let server = ApiServer::new();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
-    bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
+    bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
     let held = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().clone();
     let start = Instant::now();
     bench.set(&resources_of([member(1, Eligibility::Revoked, KeyOrigin::Operator)]));
@@ -184,7 +184,7 @@ async fn revocation_is_published_within_1_second_and_restored_after_deletion() {
     let finalizers =
         || server.get("agents", "telemetry", &uid(1).to_string()).unwrap()["metadata"]["finalizers"].clone();
     bench.until("its Secret is gone", |bench| bench.certificates.of_agent(&uid(1)).is_empty()).await;
-    bench.until("it may vanish", |_| finalizers() == json!([])).await;
+    bench.until("the finalizer is removed", |_| finalizers() == json!([])).await;
     let writes = server.writes();
     let methods: Vec<_> = writes[5..].iter().filter_map(|write| write.split(' ').next()).collect();
     assert_eq!(methods, ["PATCH", "PUT", "DELETE", "PATCH"], "finalizer, list, Secret, finalizer");
@@ -199,7 +199,7 @@ async fn revocation_is_published_within_1_second_and_restored_after_deletion() {
 async fn failed_finalizer_write_does_not_block_other_agents() {
     let server = ApiServer::new();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
-    bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
+    bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
     let held = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().clone();
     server.forbid(&["agents"]);
     let members =
@@ -245,7 +245,7 @@ async fn revocation_does_not_wait_for_1000_pending_writes() {
         })
     };
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
-    bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
+    bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
     for (_, member) in denied() {
         let secret = CertificateHolder { agent: member.agent, ..holder(1) }.request_secret(&request(1));
         server.put("secrets", &serde_json::to_value(secret).unwrap());
@@ -273,8 +273,8 @@ async fn invalid_ca_secret_is_reported_and_not_changed() {
     let bench = Bench::start(&server, &resources_of([]));
     let mut findings = bench.findings.clone();
     findings.changed().await.unwrap();
-    let told = findings.borrow().authority.clone().unwrap();
-    assert!(told.contains("Secret opamp-ca") && told.contains("backup"), "{told}");
+    let reported = findings.borrow().authority.clone().unwrap();
+    assert!(reported.contains("Secret opamp-ca") && reported.contains("backup"), "{reported}");
     assert_eq!(server.get("secrets", "opamp-system", "opamp-ca").unwrap()["data"], secret["data"]);
 }
 
@@ -282,7 +282,7 @@ async fn invalid_ca_secret_is_reported_and_not_changed() {
 async fn a_refused_write_of_the_ca_is_reported_and_retried_after_a_minute() {
     let server = ApiServer::new();
     let bench = Bench::start(&server, &resources_of([]));
-    bench.until("all is there", |bench| bench.trust.snapshot().revocations().is_some()).await;
+    bench.until("all objects exist", |bench| bench.trust.snapshot().revocations().is_some()).await;
     server.forbid(&["POST secrets"]);
     server.delete("secrets", "opamp-system", "opamp-ca");
     let finding = |bench: &Bench| bench.findings.borrow().authority.clone();
@@ -321,15 +321,15 @@ async fn next_leader_recovers_after_a_crash_at_any_certificate_write() {
             server.crash_at(None);
             let bench = Bench::start(&server, &members());
             bench
-                .until("all have theirs", |bench| {
-                    let given = [1, 2, 3].iter().all(|number| bench.issued(&uid(*number)) == 1);
-                    given && bench.certificates.of_agent(&uid(4)).iter().all(|it| it.refusal.is_some())
+                .until("all are issued", |bench| {
+                    let granted = [1, 2, 3].iter().all(|number| bench.issued(&uid(*number)) == 1);
+                    granted && bench.certificates.of_agent(&uid(4)).iter().all(|it| it.refusal.is_some())
                 })
                 .await;
             sleep(Duration::from_secs(1_000)).await;
             assert_eq!(server.list("secrets").len(), 6, "{crash:?}: CA, server, four of agents");
-            let agent_born = ObjectKey::new("telemetry", &asked);
-            assert!(bench.certificates.get(&agent_born).is_some_and(|it| it.issued.is_some()), "{crash:?}");
+            let with_agent_key = ObjectKey::new("telemetry", &asked);
+            assert!(bench.certificates.get(&with_agent_key).is_some_and(|it| it.issued.is_some()), "{crash:?}");
             assert!(bench.certificates.get(&ObjectKey::new("telemetry", &refused)).is_some(), "{crash:?}");
             let trust = bench.trust.snapshot();
             for certificate in bench.certificates.all().iter().filter_map(|it| it.issued.clone()) {
@@ -343,15 +343,15 @@ async fn next_leader_recovers_after_a_crash_at_any_certificate_write() {
 async fn running_controller_keeps_the_ca_trusted_after_its_objects_are_deleted() {
     let server = ApiServer::new();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
-    bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
-    let former = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().issuer;
+    bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
+    let previous = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().issuer;
     for resource in ["configmaps", "secrets"] {
         server.delete(resource, "opamp-system", "opamp-ca");
     }
     let signs = |bench: &Bench| bench.trust.snapshot().revocations().map(|list| list.signed_by);
-    bench.until("another signs", |bench| signs(bench).is_some_and(|signer| signer != former)).await;
+    bench.until("a new CA signs", |bench| signs(bench).is_some_and(|signer| signer != previous)).await;
     sleep(Duration::from_secs(5)).await;
-    assert!(bench.trust.snapshot().trusts(&former), "agents with certificates of the previous CA stay admitted");
+    assert!(bench.trust.snapshot().trusts(&previous), "agents with certificates of the previous CA stay admitted");
     assert!(signs(&bench).is_some_and(|signer| bench.trust.snapshot().trusts(&signer)));
 }
 
@@ -359,7 +359,7 @@ async fn running_controller_keeps_the_ca_trusted_after_its_objects_are_deleted()
 async fn next_leader_restores_deleted_revocations_and_trust_in_the_previous_ca() {
     let server = ApiServer::new();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
-    bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
+    bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
     let held = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().clone();
     bench.set(&resources_of([member(1, Eligibility::Revoked, KeyOrigin::Operator)]));
     let is_revoked = |trust: &TrustStore| trust.snapshot().is_revoked(&held.issuer, &held.serial);
@@ -376,7 +376,7 @@ async fn next_leader_restores_deleted_revocations_and_trust_in_the_previous_ca()
     bench.until("the list is back", is_there).await;
     sleep(Duration::from_secs(5)).await;
     assert!(is_revoked(&bench.trust));
-    assert!(bench.trust.snapshot().trusts(&held.issuer), "the former CA is trusted beside its successor");
+    assert!(bench.trust.snapshot().trusts(&held.issuer), "the previous CA is trusted beside its successor");
 }
 
 #[tokio::test(start_paused = true)]
@@ -386,8 +386,8 @@ async fn interrupted_ca_rotation_creates_one_new_ca_and_trusts_both() {
     for crash in cases {
         let server = ApiServer::new();
         let bench = Bench::start(&server, &members());
-        bench.until("it has one", |bench| bench.issued(&uid(1)) == 1).await;
-        let former = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().issuer;
+        bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
+        let previous = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().issuer;
         drop(bench);
         let mut secret = server.get("secrets", "opamp-system", "opamp-ca").unwrap();
         secret["metadata"]["annotations"]["opamp.dev/rotate"] = json!("2026-11-29");
@@ -399,11 +399,11 @@ async fn interrupted_ca_rotation_creates_one_new_ca_and_trusts_both() {
         server.crash_at(None);
         let bench = Bench::start(&server, &members());
         let signs = |bench: &Bench| bench.trust.snapshot().revocations().map(|list| list.signed_by);
-        bench.until("another signs", |bench| signs(bench).is_some_and(|signer| signer != former)).await;
+        bench.until("a new CA signs", |bench| signs(bench).is_some_and(|signer| signer != previous)).await;
         let trust = bench.trust.snapshot();
-        assert!(trust.trusts(&former) && signs(&bench).is_some_and(|signer| trust.trusts(&signer)), "{crash:?}");
+        assert!(trust.trusts(&previous) && signs(&bench).is_some_and(|signer| trust.trusts(&signer)), "{crash:?}");
         let bundle = crate::certificates::pem::read_certificates(trust.bundle().unwrap().as_bytes()).unwrap();
-        assert_eq!(bundle.len(), 2, "{crash:?}: one for one wish");
+        assert_eq!(bundle.len(), 2, "{crash:?}: one new CA for one request");
         assert_eq!(bench.issued(&uid(1)), 1, "{crash:?}");
         assert!(bench.offered(1).is_some(), "{crash:?}");
     }
@@ -414,7 +414,7 @@ async fn issues_2000_certificates_within_the_write_rate_limit() {
     let server = ApiServer::new();
     let bench = Bench::start(&server, &resources_of(many_agents("telemetry", 2_000, |_| ())));
     let start = Instant::now();
-    bench.until("all have theirs", |bench| bench.certificates.all().len() == 2_000).await;
+    bench.until("all are issued", |bench| bench.certificates.all().len() == 2_000).await;
     let took = start.elapsed().as_secs_f64();
     assert!((95.0..120.0).contains(&took), "20 at once and 20 a second: {took}");
     assert_eq!(server.writes().len(), 2_000 + 4, "one write each");

@@ -23,7 +23,7 @@ fn admitted_agent_gets_one_certificate_for_its_request() {
 #[test]
 fn only_admitted_agents_get_certificates() {
     for (eligibility, expected) in [
-        (Eligibility::Admitted, "given"),
+        (Eligibility::Admitted, "granted"),
         (Eligibility::PendingApproval, "waits"),
         (Eligibility::Denied, "refused: the agent is denied"),
         (Eligibility::Revoked, "removed"),
@@ -35,7 +35,7 @@ fn only_admitted_agents_get_certificates() {
         let found = world.of(1).first().map_or_else(
             || "removed".to_owned(),
             |it| match (&it.issued, &it.refusal) {
-                (Some(_), _) => "given".into(),
+                (Some(_), _) => "granted".into(),
                 (None, Some(refused)) => format!("refused: {}", refused.reason),
                 (None, None) => "waits".into(),
             },
@@ -66,7 +66,7 @@ fn fleet_without_certificate_issuance_refuses_requests_after_1_minute() {
     world.submit_csr(1);
     world.pass(59);
     world.settle();
-    assert_eq!(world.of(1)[0].refusal, None, "what the fleet gives may be known later than the request");
+    assert_eq!(world.of(1)[0].refusal, None, "the leader may see the request before the fleet");
     world.pass(1);
     world.settle();
     let why = world.of(1)[0].refusal.as_ref().unwrap().reason.clone();
@@ -105,12 +105,12 @@ fn operator_generates_one_key_and_a_new_key_for_the_renewal() {
     world.pass(60);
     world.settle();
     let both = world.of(1);
-    assert_eq!(both.len(), 2, "the former counts until the new one is used");
+    assert_eq!(both.len(), 2, "the previous one is valid until the new one is used");
     let new = both.iter().find(|it| it.key != first[0].key).unwrap();
     world.member(1).current_serial = Some(new.issued.as_ref().unwrap().certificate.serial.clone());
     world.settle();
     assert_eq!(world.of(1).iter().map(|it| &it.key).collect::<Vec<_>>(), [&new.key]);
-    assert!(!world.is_revoked(&serial), "it was not taken back");
+    assert!(!world.is_revoked(&serial), "a replaced certificate is not revoked");
 }
 
 #[test]
@@ -148,10 +148,7 @@ fn finalizer_holds_revoked_agent_until_its_certificates_are_in_the_crl() {
     assert!(world.member(1).has_finalizer);
     assert!(world.is_revoked(&serial));
     let steps = world.steps();
-    assert!(
-        matches!(steps[..], [CertificateStep::DeleteSecret(_)]),
-        "held until nothing is left that could be forgotten: {steps:?}"
-    );
+    assert!(matches!(steps[..], [CertificateStep::DeleteSecret(_)]), "the finalizer stays: {steps:?}");
     world.settle();
     assert_eq!((world.member(1).has_finalizer, world.of(1).len(), world.of(2).len()), (false, 0, 1));
     // When the agent is admitted again, it gets another certificate. The revoked one stays in the list until it
@@ -180,13 +177,13 @@ fn full_crl_is_not_rewritten_and_unlisted_agents_keep_their_finalizer() {
     let serial = world.of(1)[0].issued.as_ref().unwrap().certificate.serial.clone();
     world.member(1).eligibility = Eligibility::Revoked;
     world.settle();
-    assert_eq!(world.revocations().unwrap().number, full.number, "nobody makes room for it, and nothing changes");
+    assert_eq!(world.revocations().unwrap().number, full.number, "the full list does not change");
     assert_eq!((world.of(1).len(), world.member(1).has_finalizer), (1, true));
     assert!(!world.is_revoked(&serial));
     world.pass(300);
     world.settle();
     assert_eq!((world.of(1).len(), world.member(1).has_finalizer), (0, false));
-    assert!(world.is_revoked(&serial), "there is room");
+    assert!(world.is_revoked(&serial), "an entry has expired");
 }
 
 #[test]
@@ -249,8 +246,8 @@ fn deleted_revoked_agent_loses_its_certificate_and_can_join_again() {
         world.pass(1);
         world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
         world.settle();
-        let anew = world.of(1)[0].issued.as_ref().unwrap().certificate.serial.clone();
-        assert!(anew != serial && !world.is_revoked(&anew));
+        let reissued = world.of(1)[0].issued.as_ref().unwrap().certificate.serial.clone();
+        assert!(reissued != serial && !world.is_revoked(&reissued));
     }
 }
 
@@ -285,8 +282,8 @@ fn crl_excludes_certificates_of_untrusted_issuers() {
     world.ca.trusted.issuers.clear();
     world.member(1).eligibility = Eligibility::Revoked;
     world.settle();
-    assert!(!world.is_revoked(&serial), "the number may be anybody's");
-    assert_eq!(world.of(1).len(), 0, "the Secret goes, and with it what it stood for");
+    assert!(!world.is_revoked(&serial), "the serial number could be forged");
+    assert_eq!(world.of(1).len(), 0, "the Secret is deleted");
 }
 
 #[test]
@@ -323,8 +320,8 @@ fn certificate_of_the_previous_fleet_stays_until_the_new_one_is_used() {
     world.resources.add_fleet("telemetry", "other");
     world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
     world.settle();
-    let former = world.of(1)[0].clone();
-    world.member(1).current_serial = Some(former.issued.as_ref().unwrap().certificate.serial.clone());
+    let previous = world.of(1)[0].clone();
+    world.member(1).current_serial = Some(previous.issued.as_ref().unwrap().certificate.serial.clone());
     world.member(1).fleet = Some("other".into());
     world.pass(100);
     world.settle();
@@ -358,7 +355,7 @@ fn agent_certificate_is_replaced_when_its_ca_is_no_longer_trusted() {
     world.ca.authority = super::authority();
     world.ca.trusted.issuers.insert(world.ca.authority.fields().key);
     world.settle();
-    assert_eq!(world.of(1).len(), 1, "the former is still trusted");
+    assert_eq!(world.of(1).len(), 1, "the previous is still trusted");
     world.ca.trusted.issuers.remove(&first.certificates().next().unwrap().issuer);
     world.pass(60);
     world.settle();

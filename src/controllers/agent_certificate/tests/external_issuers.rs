@@ -73,23 +73,23 @@ async fn external_certificate_is_accepted_only_if_its_secret_contains_it() {
     let server = ApiServer::new();
     server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
     let bench = Bench::start(&server, &two_agents());
-    bench.until("both are asked for", |_| server.list(REQUESTS).len() == 2).await;
+    bench.until("both requests exist", |_| server.list(REQUESTS).len() == 2).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
     for object in server.list(REQUESTS) {
         assert_eq!(object["spec"]["usages"], json!(["digital signature", "client auth"]));
         change(&server, REQUESTS, &object, &ready(&authority, &sign(&authority, &object)));
     }
-    let sister = sign(&authority, &server.list(REQUESTS)[0]);
-    bench.until("both have theirs", |bench| bench.issued(&uid(1)) == 1 && bench.issued(&uid(2)) == 1).await;
+    let unstored = sign(&authority, &server.list(REQUESTS)[0]);
+    bench.until("both are issued", |bench| bench.issued(&uid(1)) == 1 && bench.issued(&uid(2)) == 1).await;
     for number in [1, 2] {
-        let (found, given) = bench.offered(number).unwrap();
+        let (found, granted) = bench.offered(number).unwrap();
         assert_eq!(found.private_key.is_some(), number == 2);
-        let certificate = read_certificates(given.chain.as_bytes()).unwrap().remove(0);
+        let certificate = read_certificates(granted.chain.as_bytes()).unwrap().remove(0);
         let (trust, now) = (bench.trust.snapshot(), Timestamp::now());
         let known = bench.certificates.identify(&trust, &certificate, now).unwrap();
         assert_eq!(known.identity.issued_to(), Some(uid(number)));
-        let sister = read_certificates(sister.as_bytes()).unwrap().remove(0);
-        assert!(bench.certificates.identify(&trust, &sister, now).is_err(), "it is not in the Secret");
+        let unstored = read_certificates(unstored.as_bytes()).unwrap().remove(0);
+        assert!(bench.certificates.identify(&trust, &unstored, now).is_err(), "it is not in the Secret");
     }
 }
 
@@ -114,7 +114,7 @@ async fn rejects_external_certificate_with_another_key_or_subject() {
         let mut resources = two_agents();
         resources.members.retain(|_, member| member.agent == uid(1));
         let bench = Bench::start(&server, &resources);
-        bench.until("it is asked for", |_| server.list(REQUESTS).len() == 1).await;
+        bench.until("the request exists", |_| server.list(REQUESTS).len() == 1).await;
         let object = &server.list(REQUESTS)[0];
         let name = |parameters: &mut CertificateParams| {
             parameters.distinguished_name.push(DnType::OrganizationName, "system:masters");
@@ -158,7 +158,7 @@ fn asking(server: &ApiServer) -> Resources {
 async fn failed_certificate_request_is_recreated_when_the_agent_requests_again() {
     let server = ApiServer::new();
     let bench = Bench::start(&server, &asking(&server));
-    bench.until("it is asked for", |_| server.list(REQUESTS).len() == 1).await;
+    bench.until("the request exists", |_| server.list(REQUESTS).len() == 1).await;
     let failed = json!({"conditions": [{"type": "Ready", "status": "False", "reason": "Failed", "message": "away"}]});
     change(&server, REQUESTS, &server.list(REQUESTS)[0], &failed);
     bench.until("it is refused", |bench| bench.certificates.of_agent(&uid(1))[0].refusal.is_some()).await;
@@ -167,7 +167,7 @@ async fn failed_certificate_request_is_recreated_when_the_agent_requests_again()
     let mut secret = server.get("secrets", "telemetry", &known.key.name).unwrap();
     merge(&mut secret, &known.renewal_patch("edge"));
     server.put("secrets", &secret);
-    bench.until("it is asked for anew", |_| server.list(REQUESTS).len() == 1).await;
+    bench.until("a new request exists", |_| server.list(REQUESTS).len() == 1).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
     let object = server.list(REQUESTS).remove(0);
     let signed = ready(&authority, &sign(&authority, &object));
@@ -199,11 +199,11 @@ async fn missing_cert_manager_is_reported_and_issuance_starts_once_installed() {
     server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
     let bench = Bench::start(&server, &two_agents());
     let fleet = ObjectKey::new("telemetry", "edge");
-    let told = |bench: &Bench| bench.findings.borrow().fleets.get(&fleet).cloned();
-    bench.until("it is told", |bench| told(bench).is_some()).await;
-    assert!(told(&bench).unwrap().starts_with("cert-manager is not installed"));
+    let reported = |bench: &Bench| bench.findings.borrow().fleets.get(&fleet).cloned();
+    bench.until("the finding is reported", |bench| reported(bench).is_some()).await;
+    assert!(reported(&bench).unwrap().starts_with("cert-manager is not installed"));
     server.remove_kinds(&[]);
-    bench.until("both are asked for", |_| server.list(REQUESTS).len() == 2).await;
+    bench.until("both requests exist", |_| server.list(REQUESTS).len() == 2).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
     for object in server.list(REQUESTS) {
         let issuer = json!({"name": "corp", "kind": "ClusterIssuer", "group": "cert-manager.io"});
@@ -213,10 +213,10 @@ async fn missing_cert_manager_is_reported_and_issuance_starts_once_installed() {
         let status = ready(&authority, &sign(&authority, &object));
         change(&server, REQUESTS, &object, &status);
     }
-    bench.until("both have theirs", |bench| bench.issued(&uid(1)) == 1 && bench.issued(&uid(2)) == 1).await;
-    let given = bench.certificates.of_agent(&uid(1))[0].issued.clone().unwrap();
-    assert_eq!((&*given.ca, given.certificate.issuer), (authority.chain().as_str(), authority.fields().key));
-    bench.until("nothing is wrong any more", |bench| told(bench).is_none()).await;
+    bench.until("both are issued", |bench| bench.issued(&uid(1)) == 1 && bench.issued(&uid(2)) == 1).await;
+    let granted = bench.certificates.of_agent(&uid(1))[0].issued.clone().unwrap();
+    assert_eq!((&*granted.ca, granted.certificate.issuer), (authority.chain().as_str(), authority.fields().key));
+    bench.until("nothing is wrong any more", |bench| reported(bench).is_none()).await;
     bench.until("no answered request is left", |_| server.list(REQUESTS).is_empty()).await;
 }
 
@@ -224,12 +224,12 @@ async fn missing_cert_manager_is_reported_and_issuance_starts_once_installed() {
 async fn waiting_message_contains_the_cmctl_approve_command() {
     let server = ApiServer::new();
     let bench = Bench::start(&server, &asking(&server));
-    bench.until("it is asked for", |_| server.list(REQUESTS).len() == 1).await;
+    bench.until("the request exists", |_| server.list(REQUESTS).len() == 1).await;
     let name = server.list(REQUESTS)[0]["metadata"]["name"].as_str().unwrap().to_owned();
-    let told = bench.certificates.of_agent(&uid(1))[0]
+    let reported = bench.certificates.of_agent(&uid(1))[0]
         .waiting_message(&two_agents().fleets[0].enrollment.certificates)
         .unwrap();
-    assert!(told.ends_with(&format!("cmctl approve {name} --namespace telemetry")), "{told}");
+    assert!(reported.ends_with(&format!("cmctl approve {name} --namespace telemetry")), "{reported}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,11 +239,11 @@ async fn missing_cert_manager_is_reported_before_the_first_request() {
     let mut resources = two_agents();
     resources.members.clear();
     let bench = Bench::start(&server, &resources);
-    let told = |bench: &Bench| bench.findings.borrow().fleets.get(&ObjectKey::new("telemetry", "edge")).cloned();
+    let reported = |bench: &Bench| bench.findings.borrow().fleets.get(&ObjectKey::new("telemetry", "edge")).cloned();
     for (unknown, expected) in [(&[REQUESTS][..], true), (&[], false), (&[REQUESTS], true)] {
         server.remove_kinds(unknown);
         let start = Instant::now();
-        bench.until("it is told", |bench| told(bench).is_some() == expected).await;
+        bench.until("the finding is reported", |bench| reported(bench).is_some() == expected).await;
         assert!(start.elapsed() < Duration::from_secs(6), "{:?}", start.elapsed());
     }
 }
@@ -253,14 +253,14 @@ async fn late_approval_issues_the_certificate_within_3_seconds() {
     let server = ApiServer::new();
     server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
     let bench = Bench::start(&server, &two_agents());
-    bench.until("both are asked for", |_| server.list(REQUESTS).len() == 2).await;
+    bench.until("both requests exist", |_| server.list(REQUESTS).len() == 2).await;
     tokio::time::sleep(Duration::from_secs(3_600)).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
     for object in server.list(REQUESTS) {
         change(&server, REQUESTS, &object, &ready(&authority, &sign(&authority, &object)));
     }
     let start = Instant::now();
-    bench.until("both have theirs", |bench| bench.issued(&uid(1)) == 1 && bench.issued(&uid(2)) == 1).await;
+    bench.until("both are issued", |bench| bench.issued(&uid(1)) == 1 && bench.issued(&uid(2)) == 1).await;
     assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
 }
 
@@ -272,10 +272,10 @@ async fn missing_issuer_is_reported_until_it_signs_a_request() {
     let requests = || server.list(REQUESTS);
     let missing = json!({"conditions": [{"type": "Ready", "status": "False", "reason": "Pending",
         "message": "Referenced issuer not found"}]});
-    bench.until("it is asked for", |_| requests().len() == 1).await;
+    bench.until("the request exists", |_| requests().len() == 1).await;
     change(&server, REQUESTS, &requests()[0], &missing);
-    let is_told = |bench: &Bench| !bench.findings.borrow().fleets.is_empty();
-    bench.until("it is told", is_told).await;
+    let is_reported = |bench: &Bench| !bench.findings.borrow().fleets.is_empty();
+    bench.until("the finding is reported", is_reported).await;
 
     let (key, newcomer) = member(2, Eligibility::Admitted, KeyOrigin::Operator);
     resources.members.insert(key, newcomer);
@@ -284,13 +284,13 @@ async fn missing_issuer_is_reported_until_it_signs_a_request() {
     bench.set(&resources);
     bench.until("another asks", |_| requests().len() == 2).await;
     tokio::time::sleep(Duration::from_secs(30)).await;
-    assert!(is_told(&bench) && !findings.has_changed().unwrap(), "a request that nobody has looked at is no news");
+    assert!(is_reported(&bench) && !findings.has_changed().unwrap(), "a new request keeps the finding");
 
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
     let first = requests().into_iter().find(|object| !object["status"].is_null()).unwrap();
     let signed = ready(&authority, &sign(&authority, &first));
     change(&server, REQUESTS, &first, &signed);
-    bench.until("the issuer is there", |bench| !is_told(bench)).await;
+    bench.until("the issuer is there", |bench| !is_reported(bench)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -302,7 +302,7 @@ async fn cert_manager_errors_are_reported_but_normal_waiting_is_not() {
             Ok("cert-manager has not signed the certificate yet: Referenced issuer not found"),
         ),
         (
-            "at work",
+            "in progress",
             json!({"type": "Ready", "status": "False", "reason": "Pending",
                 "message": "Waiting on certificate issuance from order telemetry/x"}),
             Ok(""),
@@ -320,7 +320,7 @@ async fn cert_manager_errors_are_reported_but_normal_waiting_is_not() {
         let mut resources = two_agents();
         resources.members.retain(|_, member| member.agent == uid(1));
         let bench = Bench::start(&server, &resources);
-        bench.until("it is asked for", |_| server.list(REQUESTS).len() == 1).await;
+        bench.until("the request exists", |_| server.list(REQUESTS).len() == 1).await;
         let status = json!({"conditions": [condition]});
         change(&server, REQUESTS, &server.list(REQUESTS)[0], &status);
         let refused =

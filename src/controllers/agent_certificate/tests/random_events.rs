@@ -69,8 +69,10 @@ fn check(world: &World) -> Result<(), TestCaseError> {
     for number in 1..4 {
         let found = world.of(number);
         let member = world.resources.members.get(&agent_key("telemetry", &uid(number)));
-        let valid =
-            found.iter().filter_map(|it| it.issued.as_ref()).filter(|given| given.certificate.not_after > world.now);
+        let valid = found
+            .iter()
+            .filter_map(|it| it.issued.as_ref())
+            .filter(|granted| granted.certificate.not_after > world.now);
         let valid = valid.count();
         match member.map(|member| (member.eligibility, member.key_origin)) {
             Some((Eligibility::Admitted, key_origin)) => {
@@ -108,10 +110,10 @@ proptest! {
     /// The leader stops after any number of writes of each plan, and another leader continues.
     #[test]
     fn certificates_converge_after_leader_changes_at_any_write(
-        story in proptest::collection::vec((event(), 0..6_usize), 1..24),
+        events in proptest::collection::vec((event(), 0..6_usize), 1..24),
     ) {
         let mut world = World::new();
-        for (event, writes) in &story {
+        for (event, writes) in &events {
             happen(&mut world, event);
             let planned = world.planned();
             planned.into_iter().take(*writes).for_each(|write| world.apply(write));
