@@ -328,6 +328,8 @@ pub enum RolloutPhase {
     Progressing,
     /// The members have answered.
     #[default]
+    // After a rollback of the operator, a value of the newer version must not make the fleet unreadable.
+    #[serde(other)]
     Completed,
 }
 
@@ -371,6 +373,8 @@ pub struct RevisionRecord {
 #[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub enum RevisionOutcome {
     /// The revision was offered to all members.
+    // After a rollback of the operator, a value of the newer version must not make the fleet unreadable.
+    #[serde(other)]
     Completed,
 }
 

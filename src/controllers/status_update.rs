@@ -1,9 +1,11 @@
-//! Plans and writes the status of objects that users create.
+//! Plans changes to the status of objects that users create.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
+    agent_status::merge_patch::serialized_difference,
     api::{
         condition::{ConditionStatus, ConditionType, DesiredCondition, find},
         reasons::{FleetReason, ReadinessReason},
@@ -11,20 +13,22 @@ use crate::{
     kubernetes::events::{Severity, Transition},
 };
 
-/// The changes to publish on an object that users create.
+/// Maximum number of fleets in the status of an object that they name. The schemas have the same limit.
+pub const MAX_LISTED_FLEETS: usize = 64;
+
+/// A change of the status of an object.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StatusUpdate {
-    /// A merge patch for its status.
-    pub status: Option<Value>,
-    /// The events to publish.
+    /// A merge patch for the status.
+    pub patch: Value,
+    /// The events that report the change.
     pub events: Vec<Transition>,
 }
 
 impl StatusUpdate {
-    /// Returns whether there is nothing to publish.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
+    /// Returns the change from one status to the next, or `None` if they are equal.
+    pub fn between<S: Serialize>(previous: &S, next: &S, events: impl IntoIterator<Item = Transition>) -> Option<Self> {
+        Some(Self { patch: serialized_difference(previous, next)?, events: events.into_iter().collect() })
     }
 }
 
@@ -41,8 +45,8 @@ pub fn transition(old: &[Condition], new: &[DesiredCondition]) -> Option<Transit
         return None;
     }
     let severity = if new.status == ConditionStatus::False { Severity::Warning } else { Severity::Normal };
-    let is_news = severity == Severity::Warning || old.is_some() && !is_same_status;
-    is_news.then(|| Transition { severity, reason: new.reason, note: new.message.clone() })
+    let is_reported = severity == Severity::Warning || old.is_some() && !is_same_status;
+    is_reported.then(|| Transition { severity, reason: new.reason, note: new.message.clone() })
 }
 
 #[cfg(test)]
@@ -60,16 +64,16 @@ mod tests {
     fn publishes_events_only_for_condition_changes() {
         let clash = || ready(ConditionStatus::False, "FileNameClash");
         let large = || ready(ConditionStatus::False, "TooLarge");
-        let well = || ready(ConditionStatus::True, "Completed");
+        let valid = || ready(ConditionStatus::True, "Completed");
         for (case, old, new, expected) in [
-            ("new and well", vec![], well(), None),
+            ("new and valid", vec![], valid(), None),
             ("new and faulty", vec![], clash(), Some((Severity::Warning, "FileNameClash"))),
             ("still faulty", clash(), clash(), None),
             ("faulty in another way", clash(), large(), Some((Severity::Warning, "TooLarge"))),
-            ("no longer well", well(), clash(), Some((Severity::Warning, "FileNameClash"))),
-            ("well again", clash(), well(), Some((Severity::Normal, "Completed"))),
-            ("at work", well(), ready(ConditionStatus::False, "RollingOut"), None),
-            ("still well", well(), well(), None),
+            ("no longer ready", valid(), clash(), Some((Severity::Warning, "FileNameClash"))),
+            ("valid again", clash(), valid(), Some((Severity::Normal, "Completed"))),
+            ("rolling out", valid(), ready(ConditionStatus::False, "RollingOut"), None),
+            ("still valid", valid(), valid(), None),
         ] {
             let found = transition(&merge(&[], old, Some(1), Timestamp::UNIX_EPOCH), &new);
             assert_eq!(found.map(|found| (found.severity, found.reason)), expected, "{case}");

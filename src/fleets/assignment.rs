@@ -175,7 +175,9 @@ impl Catalog {
             Offering::NotLoaded => return AssignmentOutcome::NotLoaded,
             Offering::Revisions(revisions) => revisions,
         };
-        let Some(loaded) = revisions.for_agent(uid, &fleet.uid) else { return AssignmentOutcome::NoRevision };
+        let Some(loaded) = revisions.for_agent(uid, &fleet.uid, |revision| revision.hash().short()) else {
+            return AssignmentOutcome::NoRevision;
+        };
         let (revision, epoch) = (loaded.hash(), revisions.epoch);
         let connection = loaded.settings().map(|settings| MemberConnectionSettings {
             settings: Arc::clone(settings),
@@ -460,7 +462,7 @@ mod tests {
             let uid = InstanceUid::from_wire(&uid).unwrap();
             let at = |threshold| {
                 let revisions = Revisions { current: Some(current.clone()), update: Some(update.clone()), threshold, epoch: 1 };
-                revisions.for_agent(&uid, "fleet").map(|revision| revision.hash())
+                revisions.for_agent(&uid, "fleet", |it| it.hash().short()).map(|revision| revision.hash())
             };
             let (low, high) = (Threshold::Below(low.min(high)), Threshold::Below(low.max(high)));
             prop_assert!(at(low) != Some(update.hash()) || at(high) == Some(update.hash()));

@@ -8,11 +8,11 @@ use opamp::{InstanceUid, reports::Attributes};
 
 use super::{
     offers::remote_config::LoadedRevision,
-    partition::{Bucket, InvalidThreshold, Threshold},
+    partition::{Bucket, Threshold},
 };
 use crate::{
     api::{
-        agent_fleet::{AgentFleet, EffectiveConfigDetail},
+        agent_fleet::{AgentFleet, AgentFleetStatus, EffectiveConfigDetail},
         enrollment::{Enrollment, EnrollmentMethod},
         identity::{Audience, Identity},
         selector::AttributeSelector,
@@ -155,29 +155,28 @@ impl<R: PartialEq> Revisions<R> {
         let update = self.update.as_ref().filter(|update| self.current.as_ref() != Some(update));
         self.current.iter().chain(update)
     }
-}
 
-impl Revisions {
     /// Returns the revision for an agent: either the current or the update revision.
-    #[must_use]
-    pub fn for_agent(&self, uid: &InstanceUid, fleet_uid: &str) -> Option<&Arc<LoadedRevision>> {
+    pub fn for_agent(&self, uid: &InstanceUid, fleet_uid: &str, short_hash: fn(&R) -> String) -> Option<&R> {
         match &self.update {
             Some(update) if self.threshold == Threshold::All => Some(update),
-            Some(update) if self.threshold.includes(Bucket::of(uid, fleet_uid, &update.hash().short())) => Some(update),
+            Some(update) if self.threshold.includes(Bucket::of(uid, fleet_uid, &short_hash(update))) => Some(update),
             Some(_) | None => self.current.as_ref(),
         }
     }
 }
 
 impl RevisionReferences {
-    /// Reads the revisions from a fleet's status.
-    pub fn of(fleet: &AgentFleet) -> Result<Self, InvalidThreshold> {
-        let status = fleet.status.clone().unwrap_or_default();
+    /// Reads the revisions from a fleet's status. If a newer version of the operator has written a threshold that this
+    /// version cannot read, all agents get the current revision.
+    #[must_use]
+    pub fn of(status: Option<&AgentFleetStatus>) -> Self {
+        let status = status.cloned().unwrap_or_default();
         let (threshold, epoch) = match status.rollout {
-            Some(rollout) => (rollout.threshold.parse()?, rollout.epoch),
+            Some(rollout) => (Threshold::parse(&rollout.threshold).unwrap_or(Threshold::Below(0)), rollout.epoch),
             None => (Threshold::All, 0),
         };
-        Ok(Self { current: status.current_revision, update: status.update_revision, threshold, epoch })
+        Self { current: status.current_revision, update: status.update_revision, threshold, epoch }
     }
 }
 
@@ -402,22 +401,22 @@ mod tests {
         assert!(!fleet.offers_same_as(&rotated), "an agent may still quote the previous values");
     }
 
-    fn named(status: serde_json::Value) -> Result<RevisionReferences, InvalidThreshold> {
+    fn named(status: serde_json::Value) -> RevisionReferences {
         let mut fleet = AgentFleet::new("edge", serde_json::from_value(json!({"selector": {}})).unwrap());
         fleet.status = serde_json::from_value(status).unwrap();
-        RevisionReferences::of(&fleet)
+        RevisionReferences::of(fleet.status.as_ref())
     }
 
     #[test]
     fn revision_references_contain_no_duplicates() {
         let rollout = json!({"phase": "Completed", "epoch": 3, "threshold": "0x10"});
-        let both = named(json!({"currentRevision": "a", "updateRevision": "b", "rollout": rollout})).unwrap();
+        let both = named(json!({"currentRevision": "a", "updateRevision": "b", "rollout": rollout}));
         assert_eq!((both.threshold, both.epoch), (Threshold::Below(16), 3));
         assert_eq!(both.distinct().collect::<Vec<_>>(), ["a", "b"]);
-        let same = named(json!({"currentRevision": "a", "updateRevision": "a"})).unwrap();
+        let same = named(json!({"currentRevision": "a", "updateRevision": "a"}));
         assert_eq!(same.distinct().collect::<Vec<_>>(), ["a"]);
-        assert_eq!(named(json!(null)).unwrap().distinct().count(), 0);
+        assert_eq!(named(json!(null)).distinct().count(), 0);
         let broken = json!({"phase": "Completed", "epoch": 3, "threshold": "half"});
-        assert_eq!(named(json!({"rollout": broken})), Err(InvalidThreshold));
+        assert_eq!(named(json!({"rollout": broken})).threshold, Threshold::Below(0));
     }
 }

@@ -1,7 +1,7 @@
 //! Decides whether an agent receives the current or the update revision during a rollout. Pure functions of the agent's
 //! UID and the rollout threshold.
 
-use std::{fmt, str::FromStr};
+use std::fmt;
 
 use opamp::InstanceUid;
 use sha2::{Digest, Sha256};
@@ -38,6 +38,16 @@ pub enum Threshold {
 }
 
 impl Threshold {
+    /// Reads `status.rollout.threshold`: `All`, or `0x` and hexadecimal digits. Returns `None` for any other text.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        if text == "All" {
+            return Some(Self::All);
+        }
+        let digits = text.strip_prefix("0x").filter(|digits| !digits.starts_with('+'))?;
+        u64::from_str_radix(digits, 16).ok().map(Self::Below)
+    }
+
     /// Returns whether agents in this bucket receive the update.
     #[must_use]
     pub fn includes(self, bucket: Bucket) -> bool {
@@ -56,23 +66,6 @@ impl fmt::Display for Threshold {
             Self::All => formatter.write_str("All"),
             Self::Below(limit) => write!(formatter, "{limit:#x}"),
         }
-    }
-}
-
-/// Error returned when a text is neither `All` nor `0x` followed by hexadecimal digits.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("the threshold must be `All` or 0x followed by at most 16 hexadecimal digits")]
-pub struct InvalidThreshold;
-
-impl FromStr for Threshold {
-    type Err = InvalidThreshold;
-
-    fn from_str(text: &str) -> Result<Self, InvalidThreshold> {
-        if text == "All" {
-            return Ok(Self::All);
-        }
-        let digits = text.strip_prefix("0x").filter(|digits| !digits.starts_with('+')).ok_or(InvalidThreshold)?;
-        u64::from_str_radix(digits, 16).map(Self::Below).map_err(|_| InvalidThreshold)
     }
 }
 
@@ -109,18 +102,18 @@ mod tests {
     #[test]
     fn threshold_accepts_only_all_and_hexadecimal_numbers() {
         for (text, expected) in [
-            ("All", Ok(Threshold::All)),
-            ("0x0", Ok(Threshold::Below(0))),
-            ("0xffffffffffffffff", Ok(Threshold::Below(u64::MAX))),
-            ("0x10000000000000000", Err(InvalidThreshold)),
-            ("0x", Err(InvalidThreshold)),
-            ("0x+1", Err(InvalidThreshold)),
-            ("-0x1", Err(InvalidThreshold)),
-            ("all", Err(InvalidThreshold)),
-            ("42", Err(InvalidThreshold)),
-            ("", Err(InvalidThreshold)),
+            ("All", Some(Threshold::All)),
+            ("0x0", Some(Threshold::Below(0))),
+            ("0xffffffffffffffff", Some(Threshold::Below(u64::MAX))),
+            ("0x10000000000000000", None),
+            ("0x", None),
+            ("0x+1", None),
+            ("-0x1", None),
+            ("all", None),
+            ("42", None),
+            ("", None),
         ] {
-            assert_eq!(text.parse::<Threshold>(), expected, "{text:?}");
+            assert_eq!(Threshold::parse(text), expected, "{text:?}");
         }
     }
 
@@ -128,7 +121,7 @@ mod tests {
         #[test]
         fn threshold_round_trips_through_text(limit: u64) {
             let threshold = Threshold::Below(limit);
-            prop_assert_eq!(threshold.to_string().parse(), Ok(threshold));
+            prop_assert_eq!(Threshold::parse(&threshold.to_string()), Some(threshold));
         }
 
         #[test]

@@ -37,7 +37,7 @@ impl Default for RateLimits {
 pub struct RateLimiter {
     limits: RateLimits,
     bucket: TokenBucket,
-    paused_until: Instant,
+    pub(super) paused_until: Instant,
     /// The time of the last 429 response, and the cost of a write directly after it.
     throttled: Option<(Instant, u32)>,
     failed_probes: u32,

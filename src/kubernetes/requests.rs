@@ -108,6 +108,13 @@ impl ApiRequests {
         result
     }
 
+    /// Like [`Self::send`], but first waits for the end of the pause after a 429 response or an outage.
+    pub async fn send_after_pause<T>(&self, request: impl Future<Output = kube::Result<T>>) -> Result<T, RequestError> {
+        let paused_until = self.budget.lock().paused_until;
+        sleep_until(paused_until.into()).await;
+        self.send(request).await
+    }
+
     /// Sends a write as soon as the budget permits it.
     pub async fn write<T>(&self, request: impl Future<Output = Result<T, kube::Error>>) -> Result<T, RequestError> {
         self.acquire().await;

@@ -1,55 +1,62 @@
-//! Compiles all inputs of a fleet into a revision, or into findings if an input is invalid.
+//! Compiles all inputs of a fleet into a revision.
 
-use std::{collections::BTreeMap, fmt::Display, sync::Arc};
-
-use kube::ResourceExt as _;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    sync::Arc,
+};
 
 use super::{
-    frozen_settings::to_revision_settings,
+    connection_settings::{CredentialReference, FrozenConnectionSettings, to_revision_settings},
     references::ResolvedReferences,
+    revision::{MAX_ENTRIES, Revision, RevisionEntry, SecretContent},
+    revision_secret::PackedRevision,
     validation::{
-        collector_config::find_undefined,
+        collector_config::{Warning, find_undefined},
         duplicate_files::find_clashes,
-        finding::{Finding, Warning},
-        remote_config::{Inspection, inspect},
+        remote_config::{inspect, references},
     },
 };
-use crate::{
-    api::{
-        agent_fleet::RemoteConfigEntry, connection_settings::ConnectionSettings, reasons::FleetReason,
-        remote_config::RemoteConfig,
-    },
-    revisions::{
-        connection_settings::FrozenConnectionSettings,
-        revision::{MAX_ENTRIES, Revision, RevisionEntry, SecretContent},
-        revision_secret::PackedRevision,
-    },
+use crate::api::{
+    agent_fleet::AgentFleetSpec, connection_settings::ConnectionSettings, reasons::FleetReason,
+    remote_config::RemoteConfig,
 };
 
-/// A snapshot of all inputs of a fleet's revision.
-#[derive(Clone, Copy, Debug)]
-pub struct Inputs<'a> {
-    /// `spec.remoteConfigs` of the fleet.
-    pub entries: &'a [RemoteConfigEntry],
-    /// The `RemoteConfig`s in the fleet's namespace, by name. Those that the fleet does not reference are ignored.
-    pub remote_configs: &'a BTreeMap<String, Arc<RemoteConfig>>,
-    /// The results of the references in the `RemoteConfig`s.
-    pub bodies: &'a ResolvedReferences,
-    /// `spec.connectionSettings` of the fleet.
-    pub settings: ReferencedSettings<'a>,
-    /// Whether the fleet may offer content that comes from Secrets.
-    pub secrets: SecretContent,
+/// A kind of object that fleets name, and that becomes a part of their revisions.
+pub trait FleetInput {
+    /// Returns the names of the objects of this kind that a fleet uses.
+    fn named_by(fleet: &AgentFleetSpec) -> Vec<&String>;
+    /// Returns the object's references to ConfigMaps and Secrets.
+    fn references(&self) -> BTreeSet<CredentialReference>;
 }
 
-/// The `ConnectionSettings` that a fleet references.
-#[derive(Clone, Copy, Debug)]
-pub enum ReferencedSettings<'a> {
-    /// The fleet references none.
-    None,
-    /// The fleet references a `ConnectionSettings` object with this name, which does not exist.
-    Missing(&'a str),
-    /// The referenced object.
-    Found(&'a ConnectionSettings),
+impl FleetInput for RemoteConfig {
+    fn named_by(fleet: &AgentFleetSpec) -> Vec<&String> {
+        fleet.remote_configs.iter().map(|entry| &entry.name).collect()
+    }
+
+    fn references(&self) -> BTreeSet<CredentialReference> {
+        references(&self.spec)
+    }
+}
+
+impl FleetInput for ConnectionSettings {
+    fn named_by(fleet: &AgentFleetSpec) -> Vec<&String> {
+        fleet.connection_settings.iter().map(|reference| &reference.name).collect()
+    }
+
+    fn references(&self) -> BTreeSet<CredentialReference> {
+        to_revision_settings("", &self.spec.opamp).iter().flat_map(FrozenConnectionSettings::references).collect()
+    }
+}
+
+/// The objects in the namespace of a fleet, by name. Those that the fleet does not name are ignored.
+#[derive(Debug, Default)]
+pub struct NamedInputs {
+    /// The RemoteConfigs.
+    pub remote_configs: BTreeMap<String, Arc<RemoteConfig>>,
+    /// The ConnectionSettings.
+    pub connection_settings: BTreeMap<String, Arc<ConnectionSettings>>,
 }
 
 /// A valid revision.
@@ -64,75 +71,72 @@ pub struct Compiled {
     pub warnings: Vec<Warning>,
 }
 
-/// Validates the inputs and builds the revision. On failure, returns all findings together.
-pub fn compile(inputs: &Inputs<'_>) -> Result<Compiled, Vec<Finding>> {
-    let (inspected, mut findings) = inspect_all(inputs);
-    let specified = inspected.iter().map(|it| (it.entry, &it.remote_config.spec.files[..])).collect::<Vec<_>>();
-    findings.extend(find_clashes(&specified));
-    if inputs.entries.len() > MAX_ENTRIES {
-        let message =
-            format!("the fleet references {} RemoteConfigs, the limit is {MAX_ENTRIES}", inputs.entries.len());
-        findings.push(Finding::fleet(FleetReason::TooLarge, message));
+/// A fault in the inputs, as the reason and message of a condition. The message never quotes content from a Secret.
+pub type FleetFault = (FleetReason, String);
+
+/// The revision, or the faults of its inputs: those of the fleet itself, then the first one of each RemoteConfig.
+pub type CompilationResult = Result<Compiled, Vec<FleetFault>>;
+
+/// Validates the inputs and builds the revision.
+pub fn compile(
+    fleet: &AgentFleetSpec,
+    named: &NamedInputs,
+    references: &ResolvedReferences,
+    secrets: SecretContent,
+) -> CompilationResult {
+    let mut faults = Vec::new();
+    let (entries, warnings) = compile_files(fleet, named, references, &mut faults);
+    let opamp = compile_settings(fleet, named).map_err(|fault| faults.push(fault)).unwrap_or_default();
+    if !faults.is_empty() {
+        faults.sort_by_key(|(reason, _)| *reason == FleetReason::RemoteConfigNotReady);
+        return Err(faults);
     }
-    let opamp = frozen_settings(inputs.settings).map_err(|finding| findings.push(finding)).unwrap_or_default();
-    if !findings.is_empty() {
-        return Err(findings);
-    }
-    let resolved = inspected.iter().map(|it| (it.entry, &it.inspection.files[..])).collect::<Vec<_>>();
-    let warnings = find_undefined(&resolved);
-    let entries = inspected.into_iter().map(Inspected::into_entry).collect();
     let revision = Revision { entries, opamp, ..Revision::default() };
-    findings.extend(check_secrets_need_tls(&revision, inputs.secrets));
-    match revision.pack() {
-        Ok(packed) if findings.is_empty() => Ok(Compiled { revision: packed, settings: revision.opamp, warnings }),
-        Ok(_) => Err(findings),
-        Err(error) => {
-            findings.push(Finding::fleet(FleetReason::TooLarge, error.to_string()));
-            Err(findings)
-        }
+    if let Some(fault) = check_secrets_need_tls(&revision, secrets) {
+        return Err(vec![fault]);
     }
+    let packed = revision.pack().map_err(|error| vec![(FleetReason::TooLarge, error.to_string())])?;
+    Ok(Compiled { revision: packed, settings: revision.opamp, warnings })
 }
 
-struct Inspected<'a> {
-    entry: &'a RemoteConfigEntry,
-    remote_config: &'a RemoteConfig,
-    inspection: Inspection,
-}
-
-fn inspect_all<'a>(inputs: &Inputs<'a>) -> (Vec<Inspected<'a>>, Vec<Finding>) {
-    let mut inspected = Vec::new();
-    let mut findings = Vec::new();
-    for entry in inputs.entries {
-        let Some(remote_config) = inputs.remote_configs.get(&entry.name) else {
-            let message = format!("RemoteConfig {} does not exist", entry.name);
-            findings.push(Finding::fleet(FleetReason::RemoteConfigNotFound, message));
+fn compile_files(
+    fleet: &AgentFleetSpec,
+    named: &NamedInputs,
+    references: &ResolvedReferences,
+    faults: &mut Vec<FleetFault>,
+) -> (Vec<RevisionEntry>, Vec<Warning>) {
+    let (mut entries, mut specified, mut inspected) = (Vec::new(), Vec::new(), Vec::new());
+    for entry in &fleet.remote_configs {
+        let (name, selector) = (entry.name.clone(), entry.selector.clone());
+        let Some(RemoteConfig { spec, .. }) = named.remote_configs.get(&name).map(AsRef::as_ref) else {
+            faults.push((FleetReason::RemoteConfigNotFound, format!("RemoteConfig {name} does not exist")));
             continue;
         };
-        let inspection = inspect(&remote_config.spec, inputs.bodies);
-        findings.extend(inspection.findings().iter().map(|(reason, message)| Finding::RemoteConfig {
-            name: entry.name.clone(),
-            reason: *reason,
-            message: message.clone(),
-        }));
-        inspected.push(Inspected { entry, remote_config, inspection });
+        let inspection = inspect(spec, references);
+        if let Some((_, message)) = inspection.findings().first() {
+            faults.push((FleetReason::RemoteConfigNotReady, format!("RemoteConfig {name}: {message}")));
+        }
+        let (files, values) = (inspection.files.iter().map(|it| it.file.clone()).collect(), inspection.values);
+        entries.push(RevisionEntry { name, selector, template: spec.template, format: spec.format, files, values });
+        specified.push((entry, &spec.files[..]));
+        inspected.push((entry, inspection.files));
     }
-    (inspected, findings)
+    faults.extend(find_clashes(&specified).into_iter().map(|message| (FleetReason::FileNameClash, message)));
+    if entries.len() > MAX_ENTRIES {
+        let message = format!("the fleet references {} RemoteConfigs, the limit is {MAX_ENTRIES}", entries.len());
+        faults.push((FleetReason::TooLarge, message));
+    }
+    (entries, find_undefined(&inspected.iter().map(|(entry, files)| (*entry, &files[..])).collect::<Vec<_>>()))
 }
 
-fn frozen_settings(settings: ReferencedSettings<'_>) -> Result<Option<FrozenConnectionSettings>, Finding> {
-    match settings {
-        ReferencedSettings::None => Ok(None),
-        ReferencedSettings::Missing(name) => {
-            let message = format!("ConnectionSettings {name} does not exist");
-            Err(Finding::fleet(FleetReason::ConnectionSettingsNotFound, message))
-        }
-        ReferencedSettings::Found(object) => {
-            let name = object.name_any();
-            to_revision_settings(&name, &object.spec.opamp).map(Some).map_err(|error| {
-                Finding::fleet(FleetReason::ConnectionSettingsNotReady, not_ready_message(&name, &error))
-            })
-        }
-    }
+fn compile_settings(
+    fleet: &AgentFleetSpec,
+    named: &NamedInputs,
+) -> Result<Option<FrozenConnectionSettings>, FleetFault> {
+    let Some(name) = ConnectionSettings::named_by(fleet).pop() else { return Ok(None) };
+    let missing = || (FleetReason::ConnectionSettingsNotFound, format!("ConnectionSettings {name} does not exist"));
+    let settings = to_revision_settings(name, &named.connection_settings.get(name).ok_or_else(missing)?.spec.opamp);
+    settings.map(Some).map_err(|error| (FleetReason::ConnectionSettingsNotReady, not_ready_message(name, &error)))
 }
 
 /// Returns the fleet's condition message for invalid `ConnectionSettings`.
@@ -141,20 +145,7 @@ pub fn not_ready_message(name: &str, why: &dyn Display) -> String {
     format!("ConnectionSettings {name}: {why}")
 }
 
-impl Inspected<'_> {
-    fn into_entry(self) -> RevisionEntry {
-        RevisionEntry {
-            name: self.entry.name.clone(),
-            selector: self.entry.selector.clone(),
-            template: self.remote_config.spec.template,
-            format: self.remote_config.spec.format,
-            files: self.inspection.files.into_iter().map(|inspected| inspected.file).collect(),
-            values: self.inspection.values,
-        }
-    }
-}
-
-fn check_secrets_need_tls(revision: &Revision, secrets: SecretContent) -> Option<Finding> {
+fn check_secrets_need_tls(revision: &Revision, secrets: SecretContent) -> Option<FleetFault> {
     if secrets == SecretContent::Offered {
         return None;
     }
@@ -167,7 +158,7 @@ fn check_secrets_need_tls(revision: &Revision, secrets: SecretContent) -> Option
         Some(format!("ConnectionSettings {}, {}", settings.name, settings.secret_reference()?))
     };
     let message = format!("{} comes from a Secret, but agents connect without TLS", file.or_else(credential)?);
-    Some(Finding::fleet(FleetReason::SecretsNeedTls, message))
+    Some((FleetReason::SecretsNeedTls, message))
 }
 
 #[cfg(test)]
@@ -178,7 +169,7 @@ mod tests {
     use super::*;
     use crate::{
         api::{agent_fleet::AgentFleet, reasons::RemoteConfigReason},
-        revisions::connection_settings::CredentialReference,
+        revisions::credentials::Credential,
     };
 
     /// The resources of a namespace that a fleet's revision depends on.
@@ -198,21 +189,19 @@ mod tests {
             let token = CredentialReference::secret("s", "token");
             Self {
                 remote_configs: remote_configs.collect(),
-                bodies: BTreeMap::from([(token, Ok(Bytes::from_static(b"canary")))]),
+                bodies: BTreeMap::from([(token, Ok(Credential::new(Bytes::from_static(b"canary"), None)))]),
                 settings: None,
                 secrets: SecretContent::Offered,
             }
         }
 
-        fn compile(&self, entries: Value) -> Result<Compiled, Vec<Finding>> {
-            let entries: Vec<RemoteConfigEntry> = serde_json::from_value(entries).unwrap();
-            compile(&Inputs {
-                entries: &entries,
-                remote_configs: &self.remote_configs,
-                bodies: &self.bodies,
-                settings: self.settings.as_ref().map_or(ReferencedSettings::None, ReferencedSettings::Found),
-                secrets: self.secrets,
-            })
+        fn compile(&self, entries: Value) -> CompilationResult {
+            let reference = self.settings.as_ref().map(|_| json!({"name": "edge"}));
+            let mut fleet = json!({"selector": {}, "connectionSettings": reference});
+            fleet["remoteConfigs"] = entries;
+            let connection_settings = self.settings.iter().map(|it| ("edge".into(), Arc::new(it.clone()))).collect();
+            let named = NamedInputs { remote_configs: self.remote_configs.clone(), connection_settings };
+            compile(&serde_json::from_value(fleet).unwrap(), &named, &self.bodies, self.secrets)
         }
     }
 
@@ -220,14 +209,16 @@ mod tests {
         json!({"format": "OpenTelemetryCollector", "files": [{"name": name, "body": body}]})
     }
 
-    fn words(result: Result<Compiled, Vec<Finding>>) -> Vec<String> {
-        let findings = result.err().unwrap_or_default().into_iter();
-        findings
-            .map(|finding| match finding {
-                Finding::Fleet { reason, .. } => format!("fleet {reason:?}"),
-                Finding::RemoteConfig { name, reason, .. } => format!("{name} {reason:?}"),
-            })
-            .collect()
+    /// Returns the reason of each fault of the fleet, and the name of each invalid RemoteConfig.
+    fn faults(result: CompilationResult) -> Vec<String> {
+        let describe = |(reason, message): FleetFault| {
+            if reason == FleetReason::RemoteConfigNotReady {
+                message.split(':').next().unwrap().to_owned()
+            } else {
+                format!("fleet {reason:?}")
+            }
+        };
+        result.err().unwrap_or_default().into_iter().map(describe).collect()
     }
 
     #[test]
@@ -242,21 +233,21 @@ mod tests {
             ("secret", json!({"files": [{"name": "s", "bodyFrom": {"secretKeyRef": {"name": "s", "key": "token"}}}]})),
         ]);
         for (case, entries, expected) in [
-            ("all well", json!([{"name": "good"}, {"name": "secret"}]), &[][..]),
+            ("valid", json!([{"name": "good"}, {"name": "secret"}]), &[][..]),
             ("nothing at all", json!([]), &[]),
             ("no such RemoteConfig", json!([{"name": "good"}, {"name": "gone"}]), &["fleet RemoteConfigNotFound"]),
-            ("no YAML", json!([{"name": "broken"}]), &["broken InvalidYaml"]),
-            ("no ConfigMap", json!([{"name": "waiting"}]), &["waiting ReferenceNotFound"]),
-            ("no template", json!([{"name": "template"}]), &["template InvalidTemplate"]),
+            ("no YAML", json!([{"name": "broken"}]), &["RemoteConfig broken"]),
+            ("no ConfigMap", json!([{"name": "waiting"}]), &["RemoteConfig waiting"]),
+            ("no template", json!([{"name": "template"}]), &["RemoteConfig template"]),
             ("a name twice", json!([{"name": "good"}, {"name": "same"}]), &["fleet FileNameClash"]),
             ("no name beside another", json!([{"name": "good"}, {"name": "unnamed"}]), &["fleet FileNameClash"]),
             (
                 "all at once",
                 json!([{"name": "gone"}, {"name": "broken"}, {"name": "good"}, {"name": "same"}]),
-                &["fleet RemoteConfigNotFound", "broken InvalidYaml", "fleet FileNameClash"],
+                &["fleet RemoteConfigNotFound", "fleet FileNameClash", "RemoteConfig broken"],
             ),
         ] {
-            assert_eq!(words(namespace.compile(entries)), expected, "{case}");
+            assert_eq!(faults(namespace.compile(entries)), expected, "{case}");
         }
     }
 
@@ -284,7 +275,7 @@ mod tests {
             ("all", json!({}), os("linux"), 1),
         ] {
             let entries = json!([{"name": "a", "selector": first}, {"name": "b", "selector": second}]);
-            assert_eq!(words(namespace.compile(entries)).len(), expected, "{case}");
+            assert_eq!(faults(namespace.compile(entries)).len(), expected, "{case}");
         }
     }
 
@@ -298,7 +289,7 @@ mod tests {
         namespace.secrets = SecretContent::Withheld;
         let result = namespace.compile(json!([{"name": "secret"}]));
         assert!(!format!("{result:?}").contains("canary"));
-        assert_eq!(words(result), ["fleet SecretsNeedTls"]);
+        assert_eq!(faults(result), ["fleet SecretsNeedTls"]);
     }
 
     #[test]
@@ -309,12 +300,12 @@ mod tests {
         let mut namespace = Namespace::with(&[("base", spec)]);
         let first = namespace.compile(json!([{"name": "base"}])).unwrap();
         for body in namespace.bodies.values_mut() {
-            *body = Ok(Bytes::from_static(b"another"));
+            *body = Ok(Credential::new(Bytes::from_static(b"another"), None));
         }
         let second = namespace.compile(json!([{"name": "base"}])).unwrap();
         assert_ne!(first.revision.hash(), second.revision.hash());
         namespace.secrets = SecretContent::Withheld;
-        assert_eq!(words(namespace.compile(json!([{"name": "base"}]))), ["fleet SecretsNeedTls"]);
+        assert_eq!(faults(namespace.compile(json!([{"name": "base"}]))), ["fleet SecretsNeedTls"]);
     }
 
     #[test]
@@ -327,7 +318,7 @@ mod tests {
         let file = |name: &str| json!({"files": [{"name": name, "body": body}]});
         let namespace = Namespace::with(&[("a", file("a")), ("b", file("b"))]);
         assert!(namespace.compile(json!([{"name": "a"}])).is_ok());
-        assert_eq!(words(namespace.compile(json!([{"name": "a"}, {"name": "b"}]))), ["fleet TooLarge"]);
+        assert_eq!(faults(namespace.compile(json!([{"name": "a"}, {"name": "b"}]))), ["fleet TooLarge"]);
     }
 
     #[test]
@@ -351,13 +342,13 @@ mod tests {
     }
 
     #[test]
-    fn fleet_and_remote_config_report_the_same_finding() {
-        let namespace = Namespace::with(&[("broken", collector("b", "a: ["))]);
+    fn fleet_reports_the_first_finding_of_a_remote_config() {
+        let files = json!([{"name": "a", "body": "a: ["}, {"name": "b", "body": "b: ["}]);
+        let namespace = Namespace::with(&[("broken", json!({"format": "OpenTelemetryCollector", "files": files}))]);
         let Err(findings) = namespace.compile(json!([{"name": "broken"}])) else { panic!("it is broken") };
         let alone = inspect(&namespace.remote_configs["broken"].spec, &namespace.bodies);
-        let [Finding::RemoteConfig { reason, message, .. }] = &findings[..] else { panic!("{findings:?}") };
-        assert_eq!((*reason, message.as_str()), (alone.findings()[0].0, alone.findings()[0].1.as_str()));
-        assert_eq!(*reason, RemoteConfigReason::InvalidYaml);
+        let [(RemoteConfigReason::InvalidYaml, first), _] = alone.findings() else { panic!("{alone:?}") };
+        assert_eq!(findings, [(FleetReason::RemoteConfigNotReady, format!("RemoteConfig broken: {first}"))]);
     }
 
     fn settings(endpoint: &str) -> ConnectionSettings {
@@ -381,11 +372,9 @@ mod tests {
 
     #[test]
     fn missing_connection_settings_are_a_finding_on_the_fleet() {
-        let namespace = Namespace::with(&[]);
-        let (remote_configs, bodies, secrets) = (&namespace.remote_configs, &namespace.bodies, namespace.secrets);
-        let settings = ReferencedSettings::Missing("edge");
-        let made = compile(&Inputs { entries: &[], remote_configs, bodies, settings, secrets });
-        assert_eq!(words(made), ["fleet ConnectionSettingsNotFound"]);
+        let fleet = serde_json::from_value(json!({"selector": {}, "connectionSettings": {"name": "edge"}})).unwrap();
+        let made = compile(&fleet, &NamedInputs::default(), &ResolvedReferences::new(), SecretContent::Offered);
+        assert_eq!(faults(made), ["fleet ConnectionSettingsNotFound"]);
     }
 
     #[test]
@@ -394,6 +383,6 @@ mod tests {
         namespace.settings = Some(settings("ws://a"));
         assert!(namespace.compile(json!([])).is_ok());
         namespace.secrets = SecretContent::Withheld;
-        assert_eq!(words(namespace.compile(json!([]))), ["fleet SecretsNeedTls"]);
+        assert_eq!(faults(namespace.compile(json!([]))), ["fleet SecretsNeedTls"]);
     }
 }

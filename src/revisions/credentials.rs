@@ -1,5 +1,6 @@
 //! The credentials that a fleet's connection settings refer to. The leader copies them to one Secret per fleet, and
-//! every replica reads that Secret.
+//! every replica reads that Secret. The copy preserves the last valid values. Without it, a replica that starts after a
+//! bad edit, or after the deletion of an enrollment token, would offer other settings than the running replicas.
 //!
 //! The keys of the Secret are digests of the references, because references can be too long for a key and too similar
 //! to shorten. An annotation maps the keys to readable references. Keys of current and previous enrollment tokens begin
@@ -14,10 +15,10 @@ use std::{
 use bytes::Bytes;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{Resource, ResourceExt};
-use sha2::{Digest, Sha256};
+use opamp::offers::ConfigHash;
 
 use super::{connection_settings::CredentialReference, revision_secret::owned_secret, secret_redactor::SecretRedactor};
-use crate::api::agent_fleet::AgentFleet;
+use crate::api::{agent_fleet::AgentFleet, enrollment::ENROLLMENT_TOKEN_TYPE};
 
 /// The type of the Secrets that hold credentials.
 pub const CREDENTIALS_TYPE: &str = "opamp.dev/credentials";
@@ -45,13 +46,22 @@ pub enum CredentialKind {
     EnrollmentToken,
 }
 
-/// A credential.
+/// A value from a ConfigMap or Secret.
 #[derive(Clone, Eq, PartialEq)]
 pub struct Credential {
     /// The kind of the credential.
     pub kind: CredentialKind,
     /// The value, exactly as in its source. Empty for an enrollment token whose source was deleted.
     pub value: Bytes,
+}
+
+impl Credential {
+    /// Wraps a value from a Secret of this type. The type is `None` for a ConfigMap.
+    #[must_use]
+    pub fn new(value: Bytes, secret_type: Option<&str>) -> Self {
+        let is_token = secret_type == Some(ENROLLMENT_TOKEN_TYPE);
+        Self { kind: if is_token { CredentialKind::EnrollmentToken } else { CredentialKind::Value }, value }
+    }
 }
 
 impl fmt::Debug for Credential {
@@ -61,31 +71,12 @@ impl fmt::Debug for Credential {
     }
 }
 
-/// Error returned when a Secret has no owner reference to an AgentFleet.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("no AgentFleet owns it")]
-pub struct MissingOwner;
-
 /// All stored credentials of a fleet.
-#[derive(Default)]
+#[derive(Debug, Default, PartialEq)]
 pub struct Credentials {
     owner: String,
     entries: BTreeMap<String, Credential>,
     redactor: SecretRedactor,
-}
-
-impl fmt::Debug for Credentials {
-    /// Omits the entries because they are secret.
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Credentials").field("owner", &self.owner).finish_non_exhaustive()
-    }
-}
-
-impl PartialEq for Credentials {
-    /// Ignores the redactor because it is derived from the entries.
-    fn eq(&self, other: &Self) -> bool {
-        (&self.owner, &self.entries) == (&other.owner, &other.entries)
-    }
 }
 
 impl Credentials {
@@ -96,13 +87,13 @@ impl Credentials {
         Self::from_entries(owner.into(), entries.collect())
     }
 
-    /// Reads a Secret of the type [`CREDENTIALS_TYPE`]. Ignores keys in unknown formats.
-    pub fn from_secret(secret: &Secret) -> Result<Self, MissingOwner> {
+    /// Reads a Secret of the type [`CREDENTIALS_TYPE`]. Returns `None` if no fleet owns it. Ignores unknown keys.
+    pub fn from_secret(secret: &Secret) -> Option<Self> {
         let owners = secret.owner_references();
         let kind = AgentFleet::kind(&());
-        let owner = owners.iter().find(|owner| owner.kind == kind).ok_or(MissingOwner)?;
+        let owner = owners.iter().find(|owner| owner.kind == kind)?;
         let values = secret.data.iter().flatten().map(|(key, value)| (key.as_str(), &value.0[..]));
-        Ok(Self::from_data(&owner.uid, values))
+        Some(Self::from_data(&owner.uid, values))
     }
 
     /// Reads the data of the Secret that belongs to the fleet with the UID `owner`.
@@ -201,11 +192,7 @@ fn parse_entry(key: &str, value: &[u8]) -> Option<(String, Credential)> {
 /// can contain a zero byte.
 fn digest(reference: &CredentialReference) -> String {
     let CredentialReference { kind, name, key } = reference;
-    hex(&Sha256::digest(format!("{kind}\0{name}\0{key}")))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
+    ConfigHash::of(format!("{kind}\0{name}\0{key}").as_bytes()).to_string()
 }
 
 #[cfg(test)]
@@ -256,7 +243,7 @@ mod tests {
         assert_eq!(secret.labels()["opamp.dev/fleet"], "edge");
         assert_eq!((secret.owner_references()[0].uid.as_str(), secret.immutable), (UID, None));
         // SHA-256 of "Secret\0edge-token\0header".
-        let digest = hex(&Sha256::digest(b"Secret\0edge-token\0header"));
+        let digest = "219d70ebcde1e7e5bf26c4efa693f2fe3a29fa3df5e33679f5d498c7978b2d4b";
         let explained = &secret.annotations()[REFERENCES_ANNOTATION];
         assert!(explained.contains(&format!("token-{digest}: key header of Secret edge-token")), "{explained}");
         assert_eq!(explained.lines().count(), 2);
@@ -278,7 +265,7 @@ mod tests {
     fn rejects_a_credentials_secret_without_an_owner() {
         let mut ownerless = stored();
         ownerless.metadata.owner_references = None;
-        assert_eq!(Credentials::from_secret(&ownerless), Err(MissingOwner));
+        assert_eq!(Credentials::from_secret(&ownerless), None);
         let mut strange = stored();
         strange.data = Some(BTreeMap::from([("password".into(), ByteString(b"x".to_vec()))]));
         assert!(Credentials::from_secret(&strange).unwrap().is_empty(), "keys of other forms do not count");

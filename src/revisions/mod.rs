@@ -1,7 +1,7 @@
 //! Compiles the inputs of a fleet into validated, immutable revisions. This module makes no API calls.
 //!
 //! [`compile`](compile::compile) turns a fleet's entries, the `RemoteConfig`s that they reference and the bodies of
-//! their files into a [`Compiled`] revision. If an input is invalid, it returns [`Finding`](validation::finding::Finding)s that
+//! their files into a revision. If an input is invalid, it returns faults that
 //! name the object and the location, and the fleet continues to offer the last valid revision.
 //! [`inspect`](validation::remote_config::inspect) checks a single `RemoteConfig` for its own status.
 //!
@@ -10,7 +10,6 @@
 pub mod compile;
 pub mod connection_settings;
 pub mod credentials;
-pub mod frozen_settings;
 pub mod references;
 pub mod revision;
 pub mod revision_secret;
@@ -19,6 +18,4 @@ pub mod template;
 pub mod validation;
 pub mod yaml;
 
-pub use compile::{Compiled, Inputs};
-pub use references::{ResolvedReferences, SourceKind};
 pub use validation::remote_config::{Inspection, inspect};

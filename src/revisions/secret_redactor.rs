@@ -144,7 +144,7 @@ fn is_ordinary(text: &str) -> bool {
 }
 
 /// Finds known secrets in text and replaces them.
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 pub struct SecretRedactor {
     /// The secrets by their first bytes, longest first.
     secrets: HashMap<[u8; MIN_SECRET_BYTES], Vec<String>>,

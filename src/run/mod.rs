@@ -128,7 +128,7 @@ impl Operator {
         background.push(OperatorTask::start("heartbeat", &alarm, |stop| lease.run(stop)));
         let (election, leading) = Election::new(client.clone(), namespace, holder.clone(), election_metrics);
         let election = OperatorTask::start("election", &alarm, |stop| election.run(stop));
-        let controllers = OperatorTask::start("controllers", &alarm, |stop| controllers::run(context, leading, stop));
+        let controllers = OperatorTask::start_future("controllers", &alarm, controllers::run(context, leading));
         let leader_tasks = [controllers, election];
         Ok(Self { settings, serving, server, certificate, readiness, alarm, background, leader_tasks, _admin: admin })
     }
@@ -294,7 +294,7 @@ impl ServingParts {
             watch_client: settings.watches.clone(),
             scope: settings.scope.clone(),
             namespace: settings.namespace.clone(),
-            replica: settings.holder.replica.clone(),
+            publisher: Publisher::new(settings.client.clone(), &settings.holder.replica),
             policy: settings.policy(),
             agents: self.agents.clone(),
             max_agents: settings.arguments.limits.max_agents,

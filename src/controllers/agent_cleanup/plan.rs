@@ -16,7 +16,7 @@ use crate::{
         retention::{self, is_expired, surplus_objects},
     },
     api::{agent::Access, condition::ConditionStatus},
-    effective_configs::secret::EffectiveConfigSecret,
+    effective_configs::{secret::EffectiveConfigSecret, unused::UnusedEffectiveConfigs},
     fleets::{Catalog, FleetEntry, fleet::Offering},
     kubernetes::{
         ObjectKey,
@@ -70,15 +70,6 @@ pub struct DueCleanup {
     pub gone_replicas: BTreeSet<HolderIdentity>,
 }
 
-/// The result of a cleanup round.
-#[derive(Debug, Default)]
-pub struct CleanupResult {
-    /// Objects that need no further update.
-    pub done: Vec<ObjectKey>,
-    /// Objects for which the API server refused a request.
-    pub refused: Vec<ObjectKey>,
-}
-
 /// The state that is kept between cleanup rounds.
 #[derive(Debug, Default)]
 pub struct CleanupPlanner {
@@ -91,8 +82,8 @@ pub struct CleanupPlanner {
     /// The fleets of each namespace at the last check, without what they offer. The other fields decide which agents a
     /// fleet selects, and what the leader writes to their status.
     rules: Option<BTreeMap<String, Vec<FleetEntry>>>,
-    /// The generation of the catalog at the last check.
-    catalog_generation: Option<u64>,
+    /// The Secrets with effective configurations that no agent uses.
+    pub unused_effective_configs: UnusedEffectiveConfigs,
 }
 
 impl CleanupPlanner {
@@ -100,10 +91,6 @@ impl CleanupPlanner {
     /// must be matched again. The bridges match the connected ones. A new leader matches all disconnected agents,
     /// because fleets may have changed while there was no leader.
     pub fn update_matching_rules(&mut self, catalog: &Catalog, agents: &[Arc<AgentSummary>]) {
-        if self.catalog_generation == Some(catalog.generation()) {
-            return;
-        }
-        self.catalog_generation = Some(catalog.generation());
         let mut rules: BTreeMap<String, Vec<FleetEntry>> = BTreeMap::new();
         for fleet in catalog.fleets() {
             let rule = FleetEntry { offering: Offering::NoRevision, credentials: None, ..(**fleet).clone() };
@@ -159,13 +146,14 @@ impl CleanupPlanner {
         }
     }
 
-    /// Processes the result of a cleanup round.
-    pub fn record_result(&mut self, result: CleanupResult, now: Instant) {
-        let CleanupResult { done, refused } = result;
-        for object in &done {
-            self.needs_matching.remove(object);
-        }
-        self.skipped_until.extend(refused.into_iter().map(|object| (object, now + REFUSED_RETRY_DELAY)));
+    /// Records that an object needs no further update.
+    pub fn record_success(&mut self, object: &ObjectKey) {
+        self.needs_matching.remove(object);
+    }
+
+    /// Records that the API server has refused a request for an object.
+    pub fn record_refusal(&mut self, object: ObjectKey, now: Instant) {
+        self.skipped_until.insert(object, now + REFUSED_RETRY_DELAY);
     }
 
     /// Returns the surplus objects of agents that have had two objects for at least [`MOVE_GRACE_PERIOD`].
@@ -194,14 +182,14 @@ fn is_disconnected(agent: &AgentSummary) -> bool {
 
 /// Returns whether a user has made a decision about the agent that its status does not show yet.
 fn has_unapplied_decision(agent: &AgentSummary) -> bool {
-    let shown = agent.acceptance;
+    let reported = agent.acceptance;
     match agent.access {
-        Some(Access::Denied) => shown != Some(Acceptance::Denied),
-        Some(Access::Revoked) => shown != Some(Acceptance::Revoked),
+        Some(Access::Denied) => reported != Some(Acceptance::Denied),
+        Some(Access::Revoked) => reported != Some(Acceptance::Revoked),
         Some(Access::Approved) => {
-            matches!(shown, Some(Acceptance::Pending | Acceptance::Denied | Acceptance::Revoked))
+            matches!(reported, Some(Acceptance::Pending | Acceptance::Denied | Acceptance::Revoked))
         }
-        None => matches!(shown, Some(Acceptance::Denied | Acceptance::Revoked)),
+        None => matches!(reported, Some(Acceptance::Denied | Acceptance::Revoked)),
     }
 }
 
@@ -289,7 +277,7 @@ mod tests {
             .iter()
             .map(|task| match task {
                 CleanupTask::Delete(agent) => format!("delete {}", agent.namespace),
-                CleanupTask::UpdateStatus(agent) => format!("restate {}", agent.namespace),
+                CleanupTask::UpdateStatus(agent) => format!("update {}", agent.namespace),
                 CleanupTask::DeleteLease(lease, _) => format!("delete Lease {}", lease.name),
                 CleanupTask::DeleteEffectiveConfig(kept) => format!("delete Secret {}", kept.key.name),
             })
@@ -308,8 +296,8 @@ mod tests {
         let start = Instant::now();
         let agents = agents([agent(1, "connected", "True", 1), agent(2, "left", "False", 1)]);
         for (case, holder, expected) in [
-            ("its replica lives", "replica-0_1111111111", &[][..]),
-            ("its replica was replaced", "replica-0_2222222222", &["restate connected"]),
+            ("its replica is alive", "replica-0_1111111111", &[][..]),
+            ("its replica was replaced", "replica-0_2222222222", &["update connected"]),
         ] {
             let (mut planner, mut liveness) = (CleanupPlanner::default(), ReplicaLiveness::default());
             for second in (0..60).step_by(3) {
@@ -329,20 +317,19 @@ mod tests {
         let now = Instant::now();
         let all = agents([agent(1, "shop", "True", 1), agent(2, "shop", "False", 1), agent(3, "bank", "Unknown", 1)]);
         let (mut planner, mut liveness) = (CleanupPlanner::default(), ReplicaLiveness::default());
-        let mut look = |planner: &mut CleanupPlanner, catalog: &Catalog, case: &str, expected: &[&str]| {
+        let mut check = |planner: &mut CleanupPlanner, catalog: &Catalog, case: &str, expected: &[&str]| {
             planner.update_matching_rules(catalog, &all);
             assert_eq!(tasks(planner, &all, &mut liveness, now), expected, "{case}");
         };
         let before = catalog(&[("shop", "edge", 0), ("bank", "edge", 0)], 1);
-        look(&mut planner, &before, "a new leader looks at all", &["restate shop", "restate bank"]);
-        look(&mut planner, &before, "until that was done", &["restate shop", "restate bank"]);
-        let done = all.iter().map(|agent| key(agent)).collect();
-        planner.record_result(CleanupResult { done, ..CleanupResult::default() }, now);
-        look(&mut planner, &before, "done", &[]);
-        look(&mut planner, &catalog(&[("bank", "edge", 0), ("shop", "edge", 0)], 2), "no such change", &[]);
+        check(&mut planner, &before, "a new leader matches all agents", &["update shop", "update bank"]);
+        check(&mut planner, &before, "until that was done", &["update shop", "update bank"]);
+        all.iter().for_each(|agent| planner.record_success(&key(agent)));
+        check(&mut planner, &before, "done", &[]);
+        check(&mut planner, &catalog(&[("bank", "edge", 0), ("shop", "edge", 0)], 2), "no such change", &[]);
         let other = catalog(&[("shop", "edge", 1), ("bank", "edge", 0)], 3);
-        look(&mut planner, &other, "another priority", &["restate shop"]);
-        look(&mut planner, &catalog(&[("shop", "edge", 1)], 4), "a fleet is gone", &["restate shop", "restate bank"]);
+        check(&mut planner, &other, "another priority", &["update shop"]);
+        check(&mut planner, &catalog(&[("shop", "edge", 1)], 4), "a fleet is gone", &["update shop", "update bank"]);
     }
 
     #[test]
@@ -350,7 +337,7 @@ mod tests {
         let start = Instant::now();
         let all = agents([agent(1, "from", "False", 1), agent(1, "to", "True", 2), agent(2, "to", "False", 1)]);
         let (mut planner, mut liveness) = (CleanupPlanner::default(), ReplicaLiveness::default());
-        for (second, expected) in [(0, &[][..]), (59, &[]), (60, &["delete from", "restate to"])] {
+        for (second, expected) in [(0, &[][..]), (59, &[]), (60, &["delete from", "update to"])] {
             let now = start + Duration::from_secs(second);
             assert_eq!(tasks(&mut planner, &all, &mut liveness, now), expected, "{second}");
         }
@@ -372,10 +359,10 @@ mod tests {
             version: "1".into(),
             hash: "hash".into(),
         };
-        let refused = vec![CleanupTask::Delete(Arc::clone(&all[0])).object(), secret.key.clone()];
-        planner.record_result(CleanupResult { refused, ..CleanupResult::default() }, start);
+        planner.record_refusal(key(&all[0]), start);
+        planner.record_refusal(secret.key.clone(), start);
         for (second, expected) in
-            [(0, &["restate bank"][..]), (59, &["restate bank"]), (60, &["restate shop", "restate bank"])]
+            [(0, &["update bank"][..]), (59, &["update bank"]), (60, &["update shop", "update bank"])]
         {
             let now = start + Duration::from_secs(second);
             assert_eq!(tasks(&mut planner, &all, &mut liveness, now), expected, "{second}");
@@ -387,10 +374,10 @@ mod tests {
 
     #[test]
     fn cleanup_skips_agents_that_are_already_being_deleted() {
-        let mut held_up = agent(1, "shop", "False", 1);
-        held_up["metadata"]["deletionTimestamp"] = json!(SINCE);
+        let mut terminating = agent(1, "shop", "False", 1);
+        terminating["metadata"]["deletionTimestamp"] = json!(SINCE);
         let due = CleanupPlanner::default().due_tasks(
-            &agents([held_up]),
+            &agents([terminating]),
             &mut ReplicaLiveness::default(),
             |_| retention::RetentionPeriod::For(Duration::ZERO),
             (Instant::now(), NOW),

@@ -1,78 +1,96 @@
-//! Starts cleanup rounds.
+//! Runs the cleanup rounds.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashSet},
+    time::Duration,
+};
 
+use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
+use k8s_openapi::api::{coordination::v1::Lease, core::v1::Secret};
+use kube::{
+    Api, ResourceExt as _,
+    api::{Patch, PatchParams},
+    runtime::reflector::ObjectRef,
+};
 use opamp_server::now;
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::time::timeout;
 
 use super::{
-    plan::{CleanupResult, CleanupTask},
-    run_cleanup,
+    disconnected_status::status_of_disconnected,
+    plan::{CleanupPlanner, CleanupTask, DueCleanup},
 };
 use crate::{
     agent_status::{
         agent_summary::AgentSummary,
+        merge_patch::serialized_difference,
         retention::{RetentionPeriod, shortened_near_limit},
     },
-    api::agent_fleet::{AgentFleet, Retention},
+    api::{FIELD_MANAGER, FLEET_LABEL, agent::Agent, agent_fleet::Retention},
     controllers::{
-        leader::{CLEANUP_INTERVAL, COUNT_INTERVAL, Leader, TaskResult},
-        work_queue::Work,
+        apply::{delete, patch_status},
+        context::{Context, LeaderContext},
     },
-    effective_configs::secret::EffectiveConfigSecret,
-    kubernetes::{ObjectCache, ObjectKey},
+    kubernetes::{
+        ObjectKey, RequestError,
+        leases::{HolderIdentity, ReplicaLiveness, heartbeat::watch_replicas},
+    },
 };
 
-/// Maximum number of cleanup tasks in one round. The limit keeps rounds short, so that the next one can consider recent
-/// changes.
+/// Delay after a round without tasks.
+const IDLE_DELAY: Duration = Duration::from_secs(5);
+/// Delay after a round with tasks. By then, the watch has normally shown their results.
+const BUSY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of tasks in one round. Rounds are short, so that the next one can consider recent changes.
 const MAX_TASKS_PER_ROUND: usize = 200;
+/// Maximum number of concurrent tasks.
+const MAX_CONCURRENT_TASKS: usize = 8;
 
-impl Leader {
-    /// Starts the due cleanup tasks.
-    pub fn start_cleanup(&mut self) {
-        let (now, agents) = (now().instant, self.context.agents.all());
-        self.cleanup_planner.update_matching_rules(&self.context.catalog.load(), &agents);
-        let fleets = &self.fleets;
-        let is_near_limit = is_near_limit(agents.len(), self.context.max_agents);
-        let retention = |agent: &AgentSummary| {
-            let period = retention_period(fleets, agent);
-            if is_near_limit { shortened_near_limit(agent, period) } else { period }
-        };
-        let mut due =
-            self.cleanup_planner.due_tasks(&agents, &mut self.replica_liveness, retention, (now, Timestamp::now()));
-        // An agent that disconnected a minute ago is no longer expected to return, which changes the counters.
-        self.schedule_count();
-        due.tasks.extend(self.unused_effective_configs(&agents).into_iter().map(CleanupTask::DeleteEffectiveConfig));
-        self.cleanup_planner.skip_refused(&mut due.tasks, now);
-        if due.tasks.is_empty() {
-            self.work_queue.schedule(Work::Cleanup, now + CLEANUP_INTERVAL);
-            return;
+/// Runs the controller until the future is dropped. A change of a fleet starts the next round at once.
+pub async fn run(context: &LeaderContext) {
+    let (replica, liveness) = (&context.replica, Mutex::default());
+    let rounds = async {
+        let (mut planner, mut fleets) = (CleanupPlanner::default(), replica.catalog.generation());
+        loop {
+            let due = plan_round(&mut planner, &mut liveness.lock(), context);
+            let delay = if due.tasks.is_empty() { IDLE_DELAY } else { BUSY_DELAY };
+            apply(due, &mut planner, replica).await;
+            let _ = timeout(delay, fleets.changed()).await;
         }
-        due.tasks.truncate(MAX_TASKS_PER_ROUND);
-        self.work_queue.begin(Work::Cleanup);
-        let context = Arc::clone(&self.context);
-        self.tasks.spawn(async move {
-            let result = run_cleanup(context, due).await;
-            Box::new(move |leader: &mut Self| leader.finish_cleanup(result)) as TaskResult
-        });
-    }
+    };
+    tokio::join!(rounds, watch_replicas(&liveness, &replica.watch_client, &replica.namespace));
+}
 
-    fn finish_cleanup(&mut self, result: CleanupResult) {
-        let now = now().instant;
-        self.cleanup_planner.record_result(result, now);
-        self.work_queue.end(&Work::Cleanup);
-        self.work_queue.schedule(Work::Cleanup, now + COUNT_INTERVAL);
+fn plan_round(planner: &mut CleanupPlanner, liveness: &mut ReplicaLiveness, context: &LeaderContext) -> DueCleanup {
+    let (now, agents) = (now().instant, context.replica.agents.all());
+    if !liveness.is_listed() {
+        liveness.restart_observation(now);
     }
-
-    /// Returns the Secrets with effective configurations that no agent uses any more.
-    fn unused_effective_configs(&mut self, agents: &[Arc<AgentSummary>]) -> Vec<EffectiveConfigSecret> {
-        // Until all Secrets are listed, it is unknown which of them are unused.
-        let Some(stored) = self.context.effective_configs.stored() else { return Vec::new() };
+    planner.update_matching_rules(&context.replica.catalog.load(), &agents);
+    let retention = |agent: &AgentSummary| retention_period(agent, agents.len(), context);
+    let mut due = planner.due_tasks(&agents, liveness, retention, (now, Timestamp::now()));
+    // Until all Secrets are listed, it is unknown which of them are unused.
+    if let Some(stored) = context.replica.effective_configs.stored() {
         let named: HashSet<(&str, &str)> =
             agents.iter().filter_map(|agent| Some((&*agent.namespace, agent.effective_config.as_deref()?))).collect();
         let is_named = |key: &ObjectKey| named.contains(&(key.namespace.as_str(), key.name.as_str()));
-        self.unused_effective_configs.due(stored, is_named, now().instant)
+        let unused = planner.unused_effective_configs.due(stored, is_named, now);
+        due.tasks.extend(unused.into_iter().map(CleanupTask::DeleteEffectiveConfig));
     }
+    planner.skip_refused(&mut due.tasks, now);
+    due.tasks.truncate(MAX_TASKS_PER_ROUND);
+    due
+}
+
+/// Returns how long the last fleet of an agent keeps its object. If the fleet no longer exists, the default applies.
+fn retention_period(agent: &AgentSummary, objects: usize, context: &LeaderContext) -> RetentionPeriod {
+    let name = agent.fleet.as_ref().or(agent.last_fleet.as_ref());
+    let fleet = name.and_then(|name| context.fleets.store.get(&ObjectRef::new(name).within(&agent.namespace)));
+    let period = fleet.map_or_else(|| Retention::default().period(), |fleet| fleet.spec.retention.period());
+    let period = period.map_or(RetentionPeriod::Always, RetentionPeriod::For);
+    if is_near_limit(objects, context.replica.max_agents) { shortened_near_limit(agent, period) } else { period }
 }
 
 /// Returns whether at least 90 % of the permitted Agent objects exist.
@@ -80,13 +98,67 @@ fn is_near_limit(agents: usize, max_agents: usize) -> bool {
     agents >= max_agents - max_agents / 10
 }
 
-/// Returns how long the last fleet of an agent wants its object kept. If the fleet no longer exists, the default
-/// applies.
-fn retention_period(fleets: &ObjectCache<Arc<AgentFleet>>, agent: &AgentSummary) -> RetentionPeriod {
-    let name = agent.fleet.as_ref().or(agent.last_fleet.as_ref());
-    let fleet = name.and_then(|name| fleets.get(&ObjectKey::new(&*agent.namespace, &**name)));
-    let period = fleet.map_or_else(|| Retention::default().period(), |fleet| fleet.spec.retention.period());
-    period.map_or(RetentionPeriod::Always, RetentionPeriod::For)
+/// Executes tasks, within the write budget that this replica's bridge shares. Failed tasks become due again.
+async fn apply(DueCleanup { tasks, gone_replicas }: DueCleanup, planner: &mut CleanupPlanner, context: &Context) {
+    let (Context { client, requests, .. }, gone) = (context, &gone_replicas);
+    let results = stream::iter(tasks).map(|task| async move {
+        let key = task.object();
+        let result = match &task {
+            CleanupTask::Delete(agent) => requests.write(delete::<Agent>(client, &key, &agent.resource_version)).await,
+            CleanupTask::UpdateStatus(agent) => update_disconnected(context, agent, gone).await,
+            CleanupTask::DeleteLease(_, version) => requests.write(delete::<Lease>(client, &key, version)).await,
+            CleanupTask::DeleteEffectiveConfig(it) => requests.write(delete::<Secret>(client, &key, &it.version)).await,
+        };
+        (key, result)
+    });
+    let mut refused = Vec::new();
+    for (object, result) in results.buffer_unordered(MAX_CONCURRENT_TASKS).collect::<Vec<_>>().await {
+        match result {
+            Ok(()) => planner.record_success(&object),
+            Err(error @ (RequestError::Refused(_) | RequestError::Uncertain(_))) => refused.push((object, error)),
+            Err(error) => tracing::debug!(%object, %error, "cleanup task failed; retrying"),
+        }
+    }
+    if let Some((object, error)) = refused.first() {
+        tracing::warn!(refused = refused.len(), %object, %error, "cannot clean up objects; this line shows the first");
+    }
+    refused.into_iter().for_each(|(object, _)| planner.record_refusal(object, now().instant));
+}
+
+/// Reads an Agent object and updates its status, because its last owner can no longer do so. Reading it first ensures
+/// that it has no new owner.
+async fn update_disconnected(
+    context: &Context,
+    agent: &AgentSummary,
+    gone: &BTreeSet<HolderIdentity>,
+) -> Result<(), RequestError> {
+    let api: Api<Agent> = Api::namespaced(context.client.clone(), &agent.namespace);
+    let found = context.requests.send(api.get(&agent.uid.to_string())).await?;
+    let previous = found.status.clone().unwrap_or_default();
+    let status = status_of_disconnected(agent.uid, &found, gone, &context.catalog.load(), Timestamp::now());
+    let Some(status) = status else { return Ok(()) };
+    let found = relabel(context, &api, found, status.fleet.as_deref()).await?;
+    let Some(difference) = serialized_difference(&previous, &status) else { return Ok(()) };
+    context.requests.write(patch_status(&context.client, &found, difference)).await.map(|_| ())
+}
+
+/// Updates the label that names the agent's fleet, or removes it if no fleet selects the agent. This needs a separate
+/// patch, because a patch of the status cannot change labels.
+async fn relabel(
+    context: &Context,
+    api: &Api<Agent>,
+    mut found: Agent,
+    fleet: Option<&str>,
+) -> Result<Agent, RequestError> {
+    if found.labels().get(FLEET_LABEL).map(String::as_str) == fleet {
+        return Ok(found);
+    }
+    let metadata = json!({"resourceVersion": found.resource_version(), "labels": {FLEET_LABEL: fleet}});
+    let patch = Patch::Merge(json!({"metadata": metadata}));
+    let parameters = PatchParams::apply(FIELD_MANAGER);
+    let response = context.requests.write(api.patch_metadata(&found.name_any(), &parameters, &patch)).await?;
+    found.metadata.resource_version = response.metadata.resource_version;
+    Ok(found)
 }
 
 #[cfg(test)]

@@ -7,12 +7,12 @@ use k8s_openapi::api::core::v1::Secret;
 
 use crate::{
     api::agent_fleet::AgentFleet,
-    controllers::inputs::StoredSecret,
     revisions::{
         compile::not_ready_message,
         connection_settings::{CredentialReference, FrozenConnectionSettings},
         credentials::{Credentials, credentials_secret_name},
-        validation::credentials::{ResolvedCredentials, credentials_to_store, validate},
+        references::ResolvedReferences,
+        validation::credentials::{credentials_to_store, validate},
     },
 };
 
@@ -41,7 +41,7 @@ pub enum CredentialsSecretChange {
     /// Write the Secret. If it contains a `resourceVersion`, it replaces this version of the existing Secret.
     Write(Box<Secret>),
     /// Delete the Secret, unless it has changed since it was read. Nothing refers to it any more.
-    Delete(StoredSecret),
+    Delete { name: String, version: String },
     /// The Secret cannot be written, because the operator did not create the existing Secret with this name.
     Blocked(String),
 }
@@ -57,7 +57,7 @@ pub struct ObservedCredentials<'a> {
     /// status names.
     pub is_complete: bool,
     /// The result of each reference.
-    pub found: &'a ResolvedCredentials,
+    pub found: &'a ResolvedReferences,
     /// The current state of the Secret.
     pub stored: &'a StoredCredentials,
 }
@@ -76,7 +76,7 @@ pub struct CredentialsPlan {
 #[must_use]
 pub fn plan(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> CredentialsPlan {
     let not_ready = observed.target.and_then(|settings| {
-        let faults = validate(settings, observed.found).faults;
+        let faults = validate(settings, observed.found);
         faults.first().map(|(_, why)| not_ready_message(&settings.name, why))
     });
     CredentialsPlan { change: change(fleet, observed), not_ready }
@@ -101,7 +101,7 @@ fn change(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> Credentials
     let version = previous.map(|(version, _)| version.clone());
     if references.is_empty() && observed.is_complete {
         let name = credentials_secret_name(uid);
-        let delete = |version| CredentialsSecretChange::Delete(StoredSecret { name, version });
+        let delete = |version| CredentialsSecretChange::Delete { name, version };
         return version.map_or(CredentialsSecretChange::Nothing, delete);
     }
     if before.map_or_else(|| needed.is_empty(), |before| *before == needed) {
@@ -121,9 +121,9 @@ mod tests {
 
     use super::*;
     use crate::revisions::{
+        connection_settings::to_revision_settings,
         credentials::{Credential, CredentialKind},
-        frozen_settings::to_revision_settings,
-        validation::credentials::UnresolvedReference,
+        references::UnresolvedReference,
     };
 
     const UID: &str = "0c1d2e3f-0000-0000-0000-000000000000";
@@ -152,7 +152,7 @@ mod tests {
     /// The value of a Secret that was deleted.
     const GONE: &str = "gone";
 
-    fn found(values: &[(&str, &str)]) -> ResolvedCredentials {
+    fn found(values: &[(&str, &str)]) -> ResolvedReferences {
         let result = |value: &str| if value == GONE { Err(UnresolvedReference::Object) } else { Ok(credential(value)) };
         values.iter().map(|(secret, value)| (header(secret), result(value))).collect()
     }
@@ -170,7 +170,7 @@ mod tests {
         let secret = match change {
             CredentialsSecretChange::Write(secret) => secret,
             CredentialsSecretChange::Nothing => return Err("nothing"),
-            CredentialsSecretChange::Delete(_) => return Err("delete"),
+            CredentialsSecretChange::Delete { .. } => return Err("delete"),
             CredentialsSecretChange::Blocked(_) => return Err("blocked"),
         };
         let credentials = Credentials::from_secret(secret).expect("credentials");
@@ -210,7 +210,7 @@ mod tests {
             ("moving", (Some(new), &[old], COMPLETE, both, stored(&[("old", "1")])), &[("new", "2"), ("old", "1")]),
             ("moved", (Some(new), &[new], COMPLETE, both, stored(both)), &[("new", "2")]),
             ("not all known", (Some(new), &[], PARTIAL, both, stored(&[("old", "1")])), &[("new", "2"), ("old", "1")]),
-            ("inputs at fault", (None, &[old], COMPLETE, both, stored(&[("old", "0")])), &[("old", "1")]),
+            ("invalid inputs", (None, &[old], COMPLETE, both, stored(&[("old", "0")])), &[("old", "1")]),
             ("deleted by hand", (Some(new), &[new], COMPLETE, both, StoredCredentials::Missing), &[("new", "2")]),
             ("gone", (Some(new), &[new], COMPLETE, &[("new", GONE)], stored(&[("new", "2")])), &[]),
         ];
@@ -258,7 +258,7 @@ mod tests {
         for (found, expected) in [
             (found(&[("new", "2")]), None),
             (found(&[("new", "2\n")]), Some("ConnectionSettings new: header ")),
-            (ResolvedCredentials::new(), Some("ConnectionSettings new: header ")),
+            (ResolvedReferences::new(), Some("ConnectionSettings new: header ")),
         ] {
             let known = ObservedCredentials {
                 target: Some(&new),
@@ -267,9 +267,9 @@ mod tests {
                 found: &found,
                 stored: &StoredCredentials::Missing,
             };
-            let told = plan(&fleet(), &known).not_ready;
-            assert_eq!(told.is_some(), expected.is_some());
-            assert!(told.unwrap_or_default().starts_with(expected.unwrap_or_default()));
+            let message = plan(&fleet(), &known).not_ready;
+            assert_eq!(message.is_some(), expected.is_some());
+            assert!(message.unwrap_or_default().starts_with(expected.unwrap_or_default()));
         }
     }
 }

@@ -1,211 +1,225 @@
-//! Reconciles fleets: observes their inputs, has the changes planned, and starts the writes.
+//! Reconciles fleets: observes their inputs and members, plans the changes, and writes them.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
+use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
-use kube::ResourceExt;
-use opamp_server::now;
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Api, ResourceExt as _, api::PostParams, runtime::controller::Action};
+use tokio::time::sleep;
+use tokio_stream::wrappers::WatchStream;
 
 use super::{
-    credentials::{CredentialsPlan, CredentialsSecretChange},
-    fleet_counters::{FleetCounters, RolloutTarget, count},
-    plan::{AgentFleetPlan, CompilationResult, ObservedFleetState, plan},
+    credentials::{self, CredentialsPlan, CredentialsSecretChange, ObservedCredentials, StoredCredentials},
+    enrollment_faults::{client_ca_fault, issuer_fault},
+    fleet_counters::group_by_fleet,
+    plan::{AgentFleetPlan, ObservedFleetState, plan},
     rollout,
 };
 use crate::{
-    api::{agent_fleet::AgentFleet, reasons::FleetReason},
+    api::{FIELD_MANAGER, agent_fleet::AgentFleet, reasons::FleetReason},
     controllers::{
-        apply::{ApplyError, apply_fleet},
-        leader::Leader,
-        reconcile::{ObjectStates, Reconciled},
-        reconciled_object::ReconciledKind,
-        work_queue::Work,
+        apply::{delete, update_status},
+        context::{Context, LeaderContext},
+        inputs::InputSnapshot,
+        runtime::{RESYNC_INTERVAL, ReconcileError, ReconcileResult},
     },
-    kubernetes::ObjectKey,
+    fleets::{LoadedRevision, fleet::RevisionReferences},
+    kubernetes::{ObjectKey, RequestError},
     revisions::{
-        Inputs, ResolvedReferences,
-        compile::{ReferencedSettings, compile},
+        compile::{CompilationResult, NamedInputs, compile},
+        connection_settings::{FrozenCertificate, FrozenConnectionSettings},
+        credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
+        references::{SourceKind, UnresolvedReference},
+        revision::Revision,
         revision_secret::revision_secret_name,
-        validation::finding::fleet_reasons,
     },
 };
 
+/// Minimum time between two passes over all Agents.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before the operator tries again to store a Secret that the API server has refused.
 const STORAGE_RETRY: Duration = Duration::from_secs(30);
+const NAME_TAKEN: &str = "it exists, but its content is not from the operator; delete it";
 
-impl Reconciled for AgentFleet {
-    type Computed = CompilationResult;
-    const KIND: ReconciledKind = ReconciledKind::AgentFleet;
-
-    fn watched(leader: &Leader, key: &ObjectKey) -> Option<Arc<Self>> {
-        leader.fleets.get(key).cloned()
-    }
-
-    fn states(leader: &mut Leader) -> &mut ObjectStates<Self> {
-        &mut leader.fleet_states
-    }
-
-    /// Compiles the revision.
-    fn compute(leader: &mut Leader, key: &ObjectKey, fleet: &Self) -> Option<CompilationResult> {
-        let find = |name: &String| leader.inputs.remote_configs.get(&ObjectKey::new(&key.namespace, name)).cloned();
-        let names = fleet.spec.remote_configs.iter().map(|entry| &entry.name);
-        let remote_configs: BTreeMap<_, _> = names.filter_map(|name| Some((name.clone(), find(name)?))).collect();
-        // Start all fetches at the same time.
-        let resolved: Vec<_> = remote_configs.values().map(|object| leader.resolve_bodies(object)).collect();
-        let mut bodies = ResolvedReferences::new();
-        for (name, resolved) in remote_configs.keys().zip(resolved) {
-            match resolved? {
-                Ok(found) => bodies.extend(found),
-                Err(why) => {
-                    return Some(Err(vec![(FleetReason::RemoteConfigNotReady, format!("RemoteConfig {name}: {why}"))]));
-                }
-            }
-        }
-        let inputs = Inputs {
-            entries: &fleet.spec.remote_configs,
-            remote_configs: &remote_configs,
-            bodies: &bodies,
-            settings: leader.referenced_settings(key, fleet),
-            secrets: leader.context.policy.secrets,
-        };
-        Some(compile(&inputs).map_err(|findings| fleet_reasons(&findings)))
-    }
-
-    /// If a Secret cannot be stored, treats the fleet like one with invalid inputs until the next attempt: it continues
-    /// to offer the last revision, and its status contains the reason.
-    fn finish_write(leader: &mut Leader, key: ObjectKey, outcome: Result<Option<Self>, ApplyError>) {
-        let state = leader.fleet_states.entry(key.clone()).or_default();
-        // Without a result, an input has changed in the meantime, and the next plan stores other Secrets.
-        if let Err(error @ ApplyError::NotStored(..)) = &outcome
-            && state.result().is_some()
-        {
-            state.set_result(Err(vec![(FleetReason::StorageFailed, error.to_string())]));
-            leader.work_queue.schedule(Work::RetryStorage(key.clone()), now().instant + STORAGE_RETRY);
-        }
-        leader.finish_write(key.clone(), outcome);
-        leader.schedule_objects_of_fleet(&key);
-        leader.schedule_count();
-    }
+/// Runs the controller until the future is dropped.
+pub async fn run(context: &Arc<LeaderContext>) {
+    let (replica, store) = (&context.replica, context.fleets.store.clone());
+    let client_cas = WatchStream::new(replica.unusable_cas.clone()).map(drop);
+    let issuers = WatchStream::new(replica.certificates.findings.subscribe()).map(drop);
+    let offers = WatchStream::new(replica.catalog.generation()).map(drop);
+    let all_fleets = stream::select(stream::select(client_cas, issuers), offers)
+        .map(move |()| store.state().iter().map(|fleet| ObjectKey::of(&**fleet)).collect());
+    context.fleets.run(stream::select(all_fleets, update_members(Arc::clone(context))), reconcile, context).await;
 }
 
-impl Leader {
-    pub fn reconcile_fleet(&mut self, key: ObjectKey) {
-        // Use the same time for the plan and for the next deadline. Otherwise, a deadline between the two times would
-        // be missed.
-        let (now, time) = (now().instant, Timestamp::now());
-        let Some((fleet, revision)) = self.prepare::<AgentFleet>(&key) else { return };
-        let Some(mut credentials) = self.plan_credentials(&key, &fleet, &revision) else { return };
-        // After a Secret could not be stored, wait for the next attempt.
-        if let Err(reasons) = &*revision
-            && reasons.iter().any(|(reason, _)| *reason == FleetReason::StorageFailed)
-        {
-            credentials.change = CredentialsSecretChange::Nothing;
-        }
-        let plan = self.plan_fleet(&key, &fleet, &revision, &credentials, time);
-        // RemoteConfigs wait only for the status of the fleet, not for its Secrets.
-        if plan.status.is_none() && self.fleet_states.entry(key.clone()).or_default().mark_in_status() {
-            self.schedule_objects_of_fleet(&key);
-        }
-        if plan.is_empty() {
-            let deadline = fleet.status.as_ref().and_then(|status| rollout::next_deadline(status, time));
-            let wait = deadline.and_then(|deadline| Duration::try_from(deadline.duration_since(time)).ok());
-            if let Some(wait) = wait {
-                self.work_queue.schedule(Work::Reconcile(ReconciledKind::AgentFleet, key), now + wait);
-            }
-            return;
-        }
-        let (context, publisher) = (Arc::clone(&self.context), self.publisher.clone());
-        self.start_write(key, async move { apply_fleet(&context, &publisher, &fleet, plan).await });
-    }
+/// Keeps the members of all fleets up to date. Yields the fleets whose members have changed.
+fn update_members(context: Arc<LeaderContext>) -> impl Stream<Item = Vec<ObjectKey>> {
+    WatchStream::new(context.replica.agents.generation()).flat_map(move |_| {
+        let members = Arc::new(group_by_fleet(context.replica.agents.all()));
+        let previous = context.members.swap(Arc::clone(&members));
+        let changed = members.keys().chain(previous.keys()).filter(|fleet| members.get(fleet) != previous.get(fleet));
+        stream::iter([changed.cloned().collect()]).chain(stream::once(sleep(MEMBERS_INTERVAL)).map(|()| Vec::new()))
+    })
+}
 
-    fn plan_fleet(
-        &self,
-        key: &ObjectKey,
-        fleet: &AgentFleet,
-        revision: &CompilationResult,
-        credentials: &CredentialsPlan,
-        time: Timestamp,
-    ) -> AgentFleetPlan {
-        let uid = fleet.uid().unwrap_or_default();
-        let stored = self.inputs.stored_revisions(&key.namespace, &revision_secret_name(&uid, ""));
-        let joining = self.fleet_counters.get(key).filter(|_| rollout::is_joining(fleet.status.as_ref(), time));
-        let joining = joining.map(FleetCounters::while_joining);
-        let observed = ObservedFleetState {
-            inputs: revision,
-            credentials,
-            stored: &stored,
-            counters: joining.as_ref().or_else(|| self.fleet_counters.get(key)),
-            reached_object_limit: self.reached_object_limit,
-            enrollment: &self.enrollment_faults(key, fleet, revision),
-            policy: &self.context.policy,
-        };
-        plan(fleet, &observed, time)
+async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> ReconcileResult {
+    let mut inputs = InputSnapshot::new(&*fleet, &context.sources);
+    let named = NamedInputs {
+        remote_configs: inputs.add_named(&fleet, &context.remote_configs.store),
+        connection_settings: inputs.add_named(&fleet, &context.connection_settings.store),
+    };
+    let offer = observe_offer(&fleet, &mut inputs, &context.replica);
+    if let Some(delay) = context.fleets.debounce(&inputs) {
+        return Ok(Action::requeue(delay));
     }
-
-    fn referenced_settings<'a>(&'a self, key: &ObjectKey, fleet: &'a AgentFleet) -> ReferencedSettings<'a> {
-        let Some(reference) = &fleet.spec.connection_settings else { return ReferencedSettings::None };
-        let found = self.inputs.connection_settings.get(&ObjectKey::new(&*key.namespace, &*reference.name));
-        found.map_or(ReferencedSettings::Missing(&reference.name), |object| ReferencedSettings::Found(object))
+    let (spec, secrets) = (fleet.spec.clone(), context.replica.policy.secrets);
+    let revision =
+        context.fleets.compute(&inputs, move |references| compile(&spec, &named, references, secrets)).await?;
+    let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
+    let (key, replica, now) = (&inputs.object, &context.replica, Timestamp::now());
+    let (members, prefix) = (context.members.load_full(), revision_secret_name(&fleet.uid().unwrap_or_default(), ""));
+    let observed = ObservedFleetState {
+        inputs: &revision,
+        credentials: &credentials,
+        stored: &context.sources.secret_versions(&key.namespace, &prefix),
+        members: members.get(key).map_or(&[], Vec::as_slice),
+        reached_object_limit: Some(replica.max_agents).filter(|limit| replica.agents.total() >= *limit),
+        enrollment: &enrollment_faults(&fleet, &revision, &offer, &context),
+        policy: &replica.policy,
+    };
+    let plan = plan(&fleet, &observed, now);
+    if plan == AgentFleetPlan::default() {
+        context.fleets.mark_reported(&fleet);
+        let delay = fleet.status.as_ref().and_then(|status| rollout::time_to_deadline(status, now));
+        return Ok(Action::requeue(delay.unwrap_or(RESYNC_INTERVAL).min(RESYNC_INTERVAL)));
     }
-
-    /// Returns the fleets that name a RemoteConfig or ConnectionSettings.
-    pub fn fleets_with(&self, kind: ReconciledKind, key: &ObjectKey) -> Vec<ObjectKey> {
-        let names = |fleet: &AgentFleet| match kind {
-            ReconciledKind::RemoteConfig => fleet.spec.remote_configs.iter().any(|entry| entry.name == key.name),
-            ReconciledKind::ConnectionSettings => {
-                fleet.spec.connection_settings.as_ref().is_some_and(|reference| reference.name == key.name)
-            }
-            ReconciledKind::AgentFleet => false,
-        };
-        let all = self.fleets.with_name_prefix(&key.namespace, "");
-        all.filter(|(_, fleet)| names(fleet)).map(|(key, _)| key.clone()).collect()
+    let result = apply(&fleet, plan, &context).await;
+    // Until the next attempt, treat the fleet like one with invalid inputs: it offers its last revision, and says why.
+    if let Err(error @ ReconcileError::NotStored(..)) = &result {
+        let failed = Err(vec![(FleetReason::StorageFailed, error.to_string())]);
+        context.fleets.set_result(key, Arc::new(failed), Some(STORAGE_RETRY));
     }
+    context.fleets.finish_write(&fleet, result)
+}
 
-    /// Schedules the objects that a fleet names, because their status depends on the fleet.
-    pub fn schedule_named_objects(&mut self, namespace: &str, fleet: &AgentFleet) {
-        let remote_configs = fleet.spec.remote_configs.iter().map(|it| (ReconciledKind::RemoteConfig, &it.name));
-        let settings = fleet.spec.connection_settings.iter().map(|it| (ReconciledKind::ConnectionSettings, &it.name));
-        for (kind, name) in remote_configs.chain(settings) {
-            self.work_queue.schedule(Work::Reconcile(kind, ObjectKey::new(namespace, name)), now().instant);
+/// What a fleet offers now.
+struct ObservedOffer {
+    /// The revisions that this replica has loaded.
+    revisions: Vec<Arc<LoadedRevision>>,
+    /// Whether these include all revisions in the fleet's status.
+    is_complete: bool,
+    /// The `resourceVersion` of the Secret with the credentials.
+    credentials_version: Option<String>,
+}
+
+/// Tracks the Secrets of the offered revisions and of their credentials. Credentials rotate even if the fleet's inputs
+/// no longer refer to them.
+fn observe_offer(fleet: &AgentFleet, inputs: &mut InputSnapshot, replica: &Context) -> ObservedOffer {
+    let (catalog, uid) = (replica.catalog.load(), fleet.uid().unwrap_or_default());
+    let entry = catalog.fleet(&inputs.object.namespace, &inputs.object.name);
+    let revisions: Vec<_> = entry.iter().flat_map(|entry| entry.revisions()).cloned().collect();
+    for reference in revisions.iter().filter_map(|it| it.settings()).flat_map(|settings| settings.references()) {
+        inputs.track(reference.kind, &reference.name);
+    }
+    let mut is_complete = true;
+    for hash in RevisionReferences::of(fleet.status.as_ref()).distinct() {
+        inputs.track(SourceKind::Secret, &revision_secret_name(&uid, hash));
+        is_complete &= revisions.iter().any(|revision| revision.hash().short() == *hash);
+    }
+    let credentials_version = inputs.track(SourceKind::Secret, &credentials_secret_name(&uid));
+    ObservedOffer { revisions, is_complete, credentials_version }
+}
+
+async fn plan_credentials(
+    fleet: &AgentFleet,
+    revision: &CompilationResult,
+    offer: &ObservedOffer,
+    inputs: &InputSnapshot,
+) -> Result<CredentialsPlan, RequestError> {
+    let target = revision.as_ref().ok().and_then(|compiled| compiled.settings.as_ref());
+    let served: &Vec<_> = &offer.revisions.iter().filter_map(|it| it.settings()).map(AsRef::as_ref).collect();
+    let references = served.iter().copied().chain(target).flat_map(FrozenConnectionSettings::references).collect();
+    let (uid, found) = (fleet.uid().unwrap_or_default(), &inputs.resolve(&references).await?);
+    let stored = &match inputs.content(SourceKind::Secret, &credentials_secret_name(&uid)).await? {
+        Ok(content) if content.secret_type.as_deref() == Some(CREDENTIALS_TYPE) => StoredCredentials::Known {
+            version: offer.credentials_version.clone().unwrap_or_default(),
+            credentials: Credentials::from_data(&uid, content.values.iter().map(|(key, value)| (&**key, &**value))),
+        },
+        Ok(_) => StoredCredentials::NotOwned,
+        Err(UnresolvedReference::Object | UnresolvedReference::Key) => StoredCredentials::Missing,
+        // Leave the Secret as it is until the operator can compare it.
+        Err(UnresolvedReference::Unreadable(_)) => return Ok(CredentialsPlan::default()),
+    };
+    Ok(credentials::plan(fleet, &ObservedCredentials { target, served, is_complete: offer.is_complete, found, stored }))
+}
+
+fn enrollment_faults(
+    fleet: &AgentFleet,
+    revision: &CompilationResult,
+    offer: &ObservedOffer,
+    context: &LeaderContext,
+) -> Vec<(FleetReason, String)> {
+    let (key, target) = (ObjectKey::of(fleet), revision.iter().filter_map(|compiled| compiled.settings.as_ref()));
+    let mut settings = offer.revisions.iter().filter_map(|it| it.settings()).map(AsRef::as_ref).chain(target);
+    let needs_issuer = settings.any(|settings| settings.certificate == FrozenCertificate::Issued);
+    let issuer = issuer_fault(&key, &context.replica.certificates.findings.borrow()).filter(|_| needs_issuer);
+    let client_ca = client_ca_fault(&key, fleet, &context.replica.unusable_cas.borrow());
+    let client_ca = client_ca.map(|why| (FleetReason::ClientCaNotUsable, why));
+    client_ca.into_iter().chain(issuer.map(|why| (FleetReason::IssuerNotUsable, why))).collect()
+}
+
+async fn apply(fleet: &AgentFleet, plan: AgentFleetPlan, context: &LeaderContext) -> Result<(), ReconcileError> {
+    let AgentFleetPlan { credentials, create, status, mut obsolete } = plan;
+    let (Context { client, requests, .. }, key) = (&*context.replica, ObjectKey::of(fleet));
+    // The credentials that a revision refers to must exist before the revision is offered.
+    match credentials {
+        CredentialsSecretChange::Nothing => {}
+        CredentialsSecretChange::Write(secret) => store_secret(&secret, &context.replica).await?,
+        CredentialsSecretChange::Delete { name, version } => obsolete.push((name, version)),
+        CredentialsSecretChange::Blocked(name) => return Err(ReconcileError::NotStored(name, NAME_TAKEN.into())),
+    }
+    // The revision must exist before the status names it, because replicas read it as soon as they see the name.
+    if let Some(secret) = create {
+        store_secret(&secret, &context.replica).await?;
+    }
+    if let Some(update) = status {
+        context.fleets.mark_reported(&update_status(fleet, update, &context.replica).await?);
+    } else if !obsolete.is_empty() {
+        context.fleets.mark_reported(fleet);
+        // The preconditions of the deletions do not cover the fleet, so check that it is unchanged.
+        let fleets: Api<AgentFleet> = Api::namespaced(client.clone(), &key.namespace);
+        if requests.send_after_pause(fleets.get(&key.name)).await?.resource_version() != fleet.resource_version() {
+            return Err(RequestError::Conflict.into());
         }
     }
-
-    fn schedule_objects_of_fleet(&mut self, key: &ObjectKey) {
-        if let Some(fleet) = self.fleets.get(key).cloned() {
-            self.schedule_named_objects(&key.namespace, &fleet);
-        }
+    // The deletions come last, because the previous status may have named these Secrets.
+    for (name, version) in obsolete {
+        requests.send_after_pause(delete::<Secret>(client, &ObjectKey::new(&key.namespace, name), &version)).await?;
     }
+    Ok(())
+}
 
-    /// Schedules all fleets after a change that can affect the conditions of each of them.
-    pub fn schedule_all_fleets(&mut self) {
-        let now = now().instant;
-        for (fleet, _) in self.fleets.iter() {
-            self.work_queue.schedule(Work::Reconcile(ReconciledKind::AgentFleet, fleet.clone()), now);
+/// Creates a Secret. If it has a `resourceVersion`, replaces the existing one.
+async fn store_secret(secret: &Secret, Context { client, requests, .. }: &Context) -> Result<(), ReconcileError> {
+    let ObjectKey { namespace, name } = ObjectKey::of(secret);
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), &namespace);
+    let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
+    let result = match secret.metadata.resource_version {
+        Some(_) => requests.send_after_pause(secrets.replace(&name, &parameters, secret)).await,
+        None => requests.send_after_pause(secrets.create(&parameters, secret)).await,
+    };
+    match result {
+        Ok(_) => Ok(()),
+        // A revision is named after its content. An earlier attempt or another leader has probably created it.
+        Err(RequestError::AlreadyExists) if secret.immutable == Some(true) => {
+            let found = requests.send_after_pause(secrets.get(&name)).await?;
+            let hash = |secret| Revision::from_secret(secret).ok().map(|(hash, _)| hash);
+            if hash(&found) == hash(secret) { Ok(()) } else { Err(ReconcileError::NotStored(name, NAME_TAKEN.into())) }
         }
-    }
-
-    /// Returns the state of a fleet after our last write to it.
-    pub fn latest_fleet(&self, key: &ObjectKey) -> Option<Arc<AgentFleet>> {
-        let watched = self.fleets.get(key)?;
-        Some(self.fleet_states.get(key).map_or_else(|| Arc::clone(watched), |state| state.latest(watched)))
-    }
-
-    /// Counts all agents, and schedules the fleets whose counters have changed.
-    pub fn update_counters(&mut self) {
-        let now = now().instant;
-        self.counted_at = Some(now);
-        let fleets = self.fleets.iter().filter_map(|(key, _)| Some((key, self.latest_fleet(key)?)));
-        let targets = fleets.map(|(key, fleet)| (key.clone(), RolloutTarget::from_fleet(&fleet)));
-        let agents = self.context.agents.all();
-        let counters = count(&agents, targets, Timestamp::now());
-        for (key, _) in counters.iter().filter(|(key, counters)| self.fleet_counters.get(*key) != Some(*counters)) {
-            self.work_queue.schedule(Work::Reconcile(ReconciledKind::AgentFleet, key.clone()), now);
+        Err(error @ (RequestError::Refused(_) | RequestError::Uncertain(_))) => {
+            Err(ReconcileError::NotStored(name, error.to_string()))
         }
-        self.fleet_counters = counters;
-        let limit = self.context.max_agents;
-        let reached = (agents.len() >= limit).then_some(limit);
-        if std::mem::replace(&mut self.reached_object_limit, reached) != reached {
-            self.schedule_all_fleets();
-        }
+        Err(error) => Err(error.into()),
     }
 }

@@ -3,11 +3,15 @@
 //! A rollout is complete as soon as the missing answers can no longer change the result. The decision depends only on
 //! the status of the fleet and on the Agents, so that the next leader decides the same.
 
-use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use std::time::Duration;
 
-use super::{fleet_counters::FleetCounters, plan::CompilationResult};
-use crate::api::agent_fleet::{AgentFailure, AgentFleet, AgentFleetStatus, RolloutPhase};
+use jiff::{SignedDuration, Timestamp};
+
+use super::fleet_counters::FleetCounters;
+use crate::{
+    api::agent_fleet::{AgentFailure, AgentFleet, AgentFleetStatus, RolloutPhase},
+    revisions::compile::CompilationResult,
+};
 
 /// How long members may take to answer. An old supervisor never answers if it already has the offered content.
 const PROGRESS_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
@@ -51,20 +55,13 @@ impl RolloutVerdict {
 pub fn advance(status: &mut AgentFleetStatus, counters: &FleetCounters, now: Timestamp) {
     let Some(rollout) = status.rollout.as_mut() else { return };
     let elapsed = rollout.started_at.as_ref().map_or(PROGRESS_DEADLINE, |start| now.duration_since(start.0));
-    let awaited = i64::try_from(counters.unanswered).unwrap_or(i64::MAX);
+    // While agents join a new fleet, any number of answers may be missing.
+    let awaited = if rollout.epoch == 1 && elapsed < JOINING { i64::MAX } else { counters.unanswered };
     let (failed, members) = (counters.counts.failed, counters.counts.matched);
     let is_decided = !is_tolerated(failed, members) || is_tolerated(failed.saturating_add(awaited), members);
     if is_decided || elapsed >= PROGRESS_DEADLINE {
         rollout.phase = RolloutPhase::Completed;
     }
-}
-
-/// Returns whether agents that a new fleet selects may still be about to join it.
-#[must_use]
-pub fn is_joining(status: Option<&AgentFleetStatus>, now: Timestamp) -> bool {
-    let rollout = status.and_then(|status| status.rollout.as_ref());
-    let is_new = |start: &Time| now.duration_since(start.0) < JOINING;
-    rollout.is_none_or(|rollout| rollout.epoch == 1 && rollout.started_at.as_ref().is_some_and(is_new))
 }
 
 fn is_tolerated(refusals: i64, members: i64) -> bool {
@@ -77,12 +74,12 @@ pub fn is_progressing(status: &AgentFleetStatus) -> bool {
     status.rollout.as_ref().is_some_and(|rollout| rollout.phase == RolloutPhase::Progressing)
 }
 
-/// Returns when a rollout may complete even if nothing changes, or `None` if no rollout is in progress.
+/// Returns the time until a rollout may complete even if nothing changes, or `None` if no rollout is in progress.
 #[must_use]
-pub fn next_deadline(status: &AgentFleetStatus, now: Timestamp) -> Option<Timestamp> {
+pub fn time_to_deadline(status: &AgentFleetStatus, now: Timestamp) -> Option<Duration> {
     let rollout = status.rollout.as_ref().filter(|_| is_progressing(status))?;
-    let start = rollout.started_at.as_ref()?.0;
-    [JOINING, PROGRESS_DEADLINE].into_iter().filter_map(|time| start.checked_add(time).ok()).find(|end| *end > now)
+    let elapsed = now.duration_since(rollout.started_at.as_ref()?.0);
+    [JOINING, PROGRESS_DEADLINE].into_iter().find_map(|deadline| Duration::try_from(deadline - elapsed).ok())
 }
 
 /// Returns one agent and its error if more members have failed to apply the offered revision than the fleet tolerates.

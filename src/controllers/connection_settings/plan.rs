@@ -3,17 +3,13 @@
 use jiff::Timestamp;
 
 use crate::{
-    agent_status::merge_patch::serialized_difference,
     api::{
         condition::merge,
         connection_settings::{ConnectionSettings, ConnectionSettingsStatus},
         reasons::{ConnectionSettingsReason, readiness_conditions},
     },
-    controllers::status_update::{StatusUpdate, transition},
+    controllers::status_update::{MAX_LISTED_FLEETS, StatusUpdate, transition},
 };
-
-/// Maximum number of fleets in the status. The schema has the same limit.
-const MOST_FLEETS: usize = 64;
 
 /// Plans the status and events of ConnectionSettings. `faults` are the problems of the values that they refer to, most
 /// important first. `fleets` are the fleets that name them, sorted.
@@ -23,21 +19,21 @@ pub fn plan(
     faults: &[(ConnectionSettingsReason, String)],
     fleets: &[String],
     now: Timestamp,
-) -> StatusUpdate {
+) -> Option<StatusUpdate> {
     if settings.metadata.deletion_timestamp.is_some() {
-        return StatusUpdate::default();
+        return None;
     }
     let previous = settings.status.clone().unwrap_or_default();
     let observed_generation = settings.metadata.generation.unwrap_or_default();
     let valid = [(ConnectionSettingsReason::Valid, String::new())];
     let findings = readiness_conditions(if faults.is_empty() { &valid[..] } else { faults });
-    let events = transition(&previous.conditions, &findings).into_iter().collect();
+    let event = transition(&previous.conditions, &findings);
     let status = ConnectionSettingsStatus {
         observed_generation,
-        fleets: fleets.iter().take(MOST_FLEETS).cloned().collect(),
+        fleets: fleets.iter().take(MAX_LISTED_FLEETS).cloned().collect(),
         conditions: merge(&previous.conditions, findings, Some(observed_generation), now),
     };
-    StatusUpdate { status: serialized_difference(&previous, &status), events }
+    StatusUpdate::between(&previous, &status, event)
 }
 
 #[cfg(test)]
@@ -66,15 +62,15 @@ mod tests {
         fleets: &[&str],
     ) -> (Value, Vec<&'static str>) {
         let fleets: Vec<String> = fleets.iter().map(|name| (*name).to_owned()).collect();
-        let plan = plan(settings, faults, &fleets, NOON);
+        let plan = plan(settings, faults, &fleets, NOON).unwrap_or_default();
         let mut status = serde_json::to_value(&settings.status).expect("JSON");
-        for (field, value) in plan.status.as_ref().and_then(Value::as_object).into_iter().flatten() {
+        for (field, value) in plan.patch.as_object().into_iter().flatten() {
             status[field] = value.clone();
         }
         let mut after = settings.clone();
         after.status = Some(serde_json::from_value(status.clone()).expect("a status"));
         let again = self::plan(&after, faults, &fleets, NOON + jiff::SignedDuration::from_secs(9));
-        assert_eq!(again, StatusUpdate::default(), "once is enough");
+        assert_eq!(again, None, "the second plan is empty");
         (status, plan.events.iter().map(|event| event.reason).collect())
     }
 
@@ -114,6 +110,6 @@ mod tests {
     fn reconcile_skips_connection_settings_being_deleted() {
         let mut gone = settings(&json!({"observedGeneration": -1}));
         gone.metadata.deletion_timestamp = Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(NOON));
-        assert!(plan(&gone, &[], &[], NOON).is_empty());
+        assert!(plan(&gone, &[], &[], NOON).is_none());
     }
 }

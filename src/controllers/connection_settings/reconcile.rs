@@ -1,52 +1,36 @@
-//! Reconciles ConnectionSettings: has the values validated that they refer to, and writes the status.
+//! Reconciles ConnectionSettings: validates the values that they refer to, and writes the status.
 
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use kube::{ResourceExt as _, runtime::controller::Action};
 
 use super::plan::plan;
 use crate::{
     api::{connection_settings::ConnectionSettings, reasons::ConnectionSettingsReason},
-    controllers::{
-        inputs::referenced_by_settings,
-        leader::Leader,
-        reconcile::{ObjectStates, Reconciled},
-        reconciled_object::ReconciledKind,
-    },
-    kubernetes::ObjectKey,
-    revisions::{frozen_settings::to_revision_settings, validation::credentials::validate},
+    controllers::{context::LeaderContext, inputs::InputSnapshot, runtime::ReconcileResult},
+    revisions::{connection_settings::to_revision_settings, validation::credentials::validate},
 };
 
-impl Reconciled for ConnectionSettings {
-    /// The problems of the values that the settings refer to, most important first.
-    type Computed = Vec<(ConnectionSettingsReason, String)>;
-    const KIND: ReconciledKind = ReconciledKind::ConnectionSettings;
-
-    fn watched(leader: &Leader, key: &ObjectKey) -> Option<Arc<Self>> {
-        leader.inputs.connection_settings.get(key).cloned()
-    }
-
-    fn states(leader: &mut Leader) -> &mut ObjectStates<Self> {
-        &mut leader.connection_settings_states
-    }
-
-    fn compute(leader: &mut Leader, key: &ObjectKey, object: &Self) -> Option<Self::Computed> {
-        let settings = match to_revision_settings(&key.name, &object.spec.opamp) {
-            Ok(settings) => settings,
-            Err(incomplete) => return Some(vec![(ConnectionSettingsReason::InvalidReference, incomplete.to_string())]),
-        };
-        leader.request_content(referenced_by_settings(object));
-        let found = leader.inputs.credentials(&key.namespace, &settings.references().collect())?;
-        Some(validate(&settings, &found).faults)
-    }
+/// Runs the controller until the future is dropped.
+pub async fn run(context: &Arc<LeaderContext>) {
+    context.connection_settings.run(context.fleets.named_objects::<ConnectionSettings>(), reconcile, context).await;
 }
 
-impl Leader {
-    pub fn reconcile_connection_settings(&mut self, key: ObjectKey) {
-        let Some((settings, faults)) = self.prepare::<ConnectionSettings>(&key) else { return };
-        let fleets = self.fleets_with(ReconciledKind::ConnectionSettings, &key);
-        let fleets: Vec<String> = fleets.into_iter().map(|fleet| fleet.name).collect();
-        let plan = plan(&settings, &faults, &fleets, Timestamp::now());
-        self.start_status_update(key, settings, plan);
+async fn reconcile(settings: Arc<ConnectionSettings>, context: Arc<LeaderContext>) -> ReconcileResult {
+    let mut inputs = InputSnapshot::new(&*settings, &context.sources);
+    inputs.add_references(&*settings);
+    let fleets = inputs.track_fleets::<ConnectionSettings>(&context.fleets.store);
+    if let Some(delay) = context.connection_settings.debounce(&inputs) {
+        return Ok(Action::requeue(delay));
     }
+    let frozen = to_revision_settings(&inputs.object.name, &settings.spec.opamp);
+    let find_faults = move |references: &_| match frozen {
+        Ok(frozen) => validate(&frozen, references),
+        Err(incomplete) => vec![(ConnectionSettingsReason::InvalidReference, incomplete.to_string())],
+    };
+    let faults = context.connection_settings.compute(&inputs, find_faults).await?;
+    let fleets: Vec<String> = fleets.iter().map(|fleet| fleet.name_any()).collect();
+    let update = plan(&settings, &faults, &fleets, Timestamp::now());
+    context.connection_settings.apply(&settings, update, &context.replica).await
 }

@@ -1,283 +1,139 @@
-//! The inputs of revisions and credentials: RemoteConfigs, ConnectionSettings, and the ConfigMaps and Secrets that they
-//! refer to.
+//! The inputs of revisions: the objects that fleets name, and the ConfigMaps and Secrets that these refer to.
 //!
-//! Watches cover the metadata of the ConfigMaps and Secrets in all namespaces in scope. The content of an object is
-//! fetched only if something refers to it and its `resourceVersion` has changed. [`WatchedInputs`] sends no requests
-//! itself: its caller fetches the content, and reports the results.
+//! A reconcile reads its inputs through an [`InputSnapshot`], which records them. A change of a recorded object triggers
+//! the next reconcile, so a controller needs no mapping from inputs to its own objects.
 
-pub mod content;
-mod fetch;
-mod source_index;
+pub mod debounce;
+pub mod sources;
+pub mod watches;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
-
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::{
-    Resource, ResourceExt,
-    core::{DeserializeGuard, PartialObjectMeta},
-    runtime::watcher::Event,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
 };
 
-pub use self::fetch::{FetchedSource, fetch};
+use kube::{ResourceExt as _, runtime::reflector::Store};
+
 use self::{
-    content::{InputObject, SourceContent},
-    source_index::SourceIndex,
+    sources::{FetchResult, Source, Sources},
+    watches::{InputKey, WatchedKind, object_ref},
 };
 use crate::{
-    api::{connection_settings::ConnectionSettings, remote_config::RemoteConfig},
-    controllers::reconciled_object::{ReconciledKey, ReconciledKind},
-    kubernetes::{ObjectCache, ObjectChange, ObjectKey, WatchNamespace},
+    api::agent_fleet::AgentFleet,
+    kubernetes::{ObjectKey, RequestError},
     revisions::{
-        connection_settings::{CredentialReference, FrozenConnectionSettings},
-        credentials::{CREDENTIALS_PREFIX, Credential},
-        frozen_settings::to_revision_settings,
-        references::{Missing, ResolvedReferences, SourceKind, references},
-        revision_secret::NAME_PREFIX,
-        validation::credentials::{ResolvedCredentials, UnresolvedReference},
+        compile::FleetInput,
+        credentials::Credential,
+        references::{CredentialReference, ResolvedReferences, SourceKind, UnresolvedReference},
     },
 };
 
-/// Delay before a failed fetch is repeated.
-pub const RETRY: Duration = Duration::from_secs(5);
+/// The version of each input: the UID and generation of a custom resource, or the `resourceVersion` of a source. It is
+/// `None` for a source that does not exist.
+pub type InputVersions = BTreeMap<InputKey, Option<String>>;
 
-/// A Secret that the operator has created for a fleet.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct StoredSecret {
-    /// The name of the Secret.
-    pub name: String,
-    /// The `resourceVersion` of the Secret, a precondition for its deletion.
-    pub version: String,
+/// The objects that one reconcile has read.
+#[derive(Clone)]
+pub struct InputSnapshot {
+    /// The reconciled object. All inputs are in its namespace.
+    pub object: ObjectKey,
+    /// The inputs of the computed result, such as a revision.
+    pub versions: InputVersions,
+    /// The references in these inputs.
+    pub references: BTreeSet<CredentialReference>,
+    /// The objects whose changes trigger a reconcile. The values keep the content of sources in the cache.
+    pub tracked: BTreeMap<InputKey, Option<Arc<Source>>>,
+    sources: Arc<Sources>,
 }
 
-/// The effects of a watch event.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct InputChanges {
-    /// Objects that have changed, or that refer to something that has changed.
-    pub changed: BTreeSet<ReconciledKey>,
-    /// Objects with an unchanged spec. Usually, the leader has written their status, but a user may have changed it by
-    /// mistake.
-    pub status_only: BTreeSet<ReconciledKey>,
-    /// Secrets with revisions or credentials that were created, changed or deleted.
-    pub operator_secrets: BTreeSet<ObjectKey>,
-}
-
-/// An event from one of the watches. It does not implement `Debug`, because the metadata of a Secret may contain its
-/// content.
-pub enum InputEvent {
-    /// An event of a RemoteConfig.
-    RemoteConfig(Event<DeserializeGuard<RemoteConfig>>),
-    /// An event of ConnectionSettings.
-    ConnectionSettings(Event<DeserializeGuard<ConnectionSettings>>),
-    /// An event of a ConfigMap, with its metadata only.
-    ConfigMap(Event<PartialObjectMeta<ConfigMap>>),
-    /// An event of a Secret, with its metadata only.
-    Secret(Event<PartialObjectMeta<Secret>>),
-}
-
-/// Caches all inputs of revisions and credentials, as the watches show them.
-pub struct WatchedInputs {
-    /// All RemoteConfigs.
-    pub remote_configs: ObjectCache<Arc<RemoteConfig>>,
-    /// All ConnectionSettings.
-    pub connection_settings: ObjectCache<Arc<ConnectionSettings>>,
-    /// The ConfigMaps and Secrets that objects refer to.
-    pub sources: SourceIndex,
-    config_maps: ObjectCache<()>,
-    secrets: ObjectCache<()>,
-}
-
-impl WatchedInputs {
-    /// Creates an empty cache. It is complete once each kind was listed in each of these parts of the scope.
-    #[must_use]
-    pub fn new(parts: &[WatchNamespace]) -> Self {
+impl InputSnapshot {
+    /// Creates a snapshot whose only input is the spec of the reconciled object.
+    pub fn new(object: &impl WatchedKind, sources: &Arc<Sources>) -> Self {
         Self {
-            remote_configs: ObjectCache::new(parts.iter().cloned()),
-            connection_settings: ObjectCache::new(parts.iter().cloned()),
-            sources: SourceIndex::default(),
-            config_maps: ObjectCache::new(parts.iter().cloned()),
-            secrets: ObjectCache::new(parts.iter().cloned()),
+            object: ObjectKey::of(object),
+            versions: BTreeMap::from([spec_version(object)]),
+            references: BTreeSet::new(),
+            tracked: BTreeMap::new(),
+            sources: Arc::clone(sources),
         }
     }
 
-    /// Returns whether all kinds were listed once. Before that, a missing object may still exist.
-    #[must_use]
-    pub fn is_complete(&self) -> bool {
-        self.remote_configs.is_complete()
-            && self.connection_settings.is_complete()
-            && self.config_maps.is_complete()
-            && self.secrets.is_complete()
-    }
-
-    /// Processes a watch event. Returns its effects.
-    pub fn apply(&mut self, part: &WatchNamespace, event: InputEvent) -> InputChanges {
-        let sources = &mut self.sources;
-        match event {
-            InputEvent::RemoteConfig(event) => {
-                let changes = self.remote_configs.apply(part, event, decode);
-                let kind = ReconciledKind::RemoteConfig;
-                sort_changes(kind, changes, &self.remote_configs, sources, referenced_by_remote_config)
-            }
-            InputEvent::ConnectionSettings(event) => {
-                let changes = self.connection_settings.apply(part, event, decode);
-                let kind = ReconciledKind::ConnectionSettings;
-                sort_changes(kind, changes, &self.connection_settings, sources, referenced_by_settings)
-            }
-            InputEvent::ConfigMap(event) => {
-                let changes = self.config_maps.apply(part, event, |_| Some(()));
-                let updated = changes.into_iter().map(|it| InputObject { kind: SourceKind::ConfigMap, key: it.key });
-                InputChanges { changed: sources.affected_by(updated), ..InputChanges::default() }
-            }
-            InputEvent::Secret(event) => {
-                let changes = self.secrets.apply(part, event, |_| Some(()));
-                let (operator_secrets, others): (BTreeSet<_>, BTreeSet<_>) =
-                    changes.into_iter().map(|change| change.key).partition(|key| is_operator_secret(&key.name));
-                let updated = others.into_iter().map(|key| InputObject { kind: SourceKind::Secret, key });
-                InputChanges { changed: sources.affected_by(updated), operator_secrets, ..InputChanges::default() }
-            }
+    /// Adds the sources that an object refers to as inputs.
+    pub fn add_references(&mut self, object: &impl FleetInput) {
+        for reference in object.references() {
+            let version = self.track(reference.kind, &reference.name);
+            self.versions.insert(self.key(&reference.kind, &reference.name), version);
+            self.references.insert(reference);
         }
     }
 
-    /// Resolves references to credentials. Returns `None` while content must still be fetched.
-    #[must_use]
-    pub fn credentials(
+    /// Returns the existing objects of a kind that a fleet names, and adds them and their sources as inputs.
+    pub fn add_named<K: FleetInput + WatchedKind>(
+        &mut self,
+        fleet: &AgentFleet,
+        store: &Store<K>,
+    ) -> BTreeMap<String, Arc<K>> {
+        let mut found = BTreeMap::new();
+        for name in K::named_by(&fleet.spec) {
+            let (kind, key) = self.key(&K::kind(&()), name);
+            if let Some(object) = store.get(&object_ref(&key)) {
+                self.versions.extend([spec_version(&*object)]);
+                self.add_references(&*object);
+                found.insert(name.clone(), object);
+            }
+            self.tracked.insert((kind, key), None);
+        }
+        found
+    }
+
+    /// Tracks a source. Returns its `resourceVersion`, if it exists.
+    pub fn track(&mut self, kind: SourceKind, name: &str) -> Option<String> {
+        let entry = self.tracked.entry(self.key(&kind, name));
+        let source = entry.or_insert_with_key(|(_, key)| self.sources.get(kind, key));
+        source.as_ref().map(|source| source.version.clone())
+    }
+
+    /// Tracks the fleets that name the reconciled object, and returns them sorted by name.
+    pub fn track_fleets<K: FleetInput>(&mut self, store: &Store<AgentFleet>) -> Vec<Arc<AgentFleet>> {
+        let ObjectKey { namespace, name } = &self.object;
+        let mut fleets = store.state_filter(|fleet| {
+            fleet.metadata.namespace.as_ref() == Some(namespace) && K::named_by(&fleet.spec).contains(&name)
+        });
+        fleets.sort_by_key(|fleet| fleet.name_any());
+        self.tracked.extend(fleets.iter().map(|fleet| (spec_version(&**fleet).0, None)));
+        fleets
+    }
+
+    /// Returns the content of a tracked source.
+    pub async fn content(&self, kind: SourceKind, name: &str) -> FetchResult<'_> {
+        match self.tracked.get(&self.key(&kind, name)) {
+            Some(Some(source)) => self.sources.content(source).await,
+            Some(None) | None => Ok(Err(UnresolvedReference::Object)),
+        }
+    }
+
+    /// Returns the values of references to tracked sources.
+    pub async fn resolve(
         &self,
-        namespace: &str,
         references: &BTreeSet<CredentialReference>,
-    ) -> Option<ResolvedCredentials> {
-        let resolve = |reference: &CredentialReference| {
-            Some((reference.clone(), self.resolve(&source_of(namespace, reference), &reference.key)?))
-        };
-        references.iter().map(resolve).collect()
-    }
-
-    /// Returns the bodies that a RemoteConfig refers to, or a message for users if the API server refuses to return one
-    /// of them. Returns `None` while content must still be fetched.
-    #[must_use]
-    pub fn bodies(&self, remote_config: &RemoteConfig) -> Option<Result<ResolvedReferences, String>> {
-        let namespace = remote_config.namespace().unwrap_or_default();
-        let mut bodies = ResolvedReferences::new();
-        for reference in references(&remote_config.spec) {
-            let source = InputObject::new(reference.kind, &namespace, &reference.name);
-            let body = match self.resolve(&source, &reference.key)? {
-                Ok(credential) => Ok(credential.value),
-                Err(UnresolvedReference::Object) => Err(Missing::Object),
-                Err(UnresolvedReference::Key) => Err(Missing::Key),
-                Err(UnresolvedReference::Unreadable(why)) => {
-                    return Some(Err(format!("{source} could not be read: {why}")));
-                }
-            };
-            bodies.insert(reference, body);
+    ) -> Result<ResolvedReferences, RequestError> {
+        let mut resolved = ResolvedReferences::new();
+        for reference in references {
+            let value = self.content(reference.kind, &reference.name).await?.and_then(|content| {
+                let value = content.values.get(&reference.key).ok_or(UnresolvedReference::Key)?;
+                Ok(Credential::new(value.clone(), content.secret_type.as_deref()))
+            });
+            resolved.insert(reference.clone(), value);
         }
-        Some(Ok(bodies))
+        Ok(resolved)
     }
 
-    fn resolve(&self, source: &InputObject, key: &str) -> Option<Result<Credential, UnresolvedReference>> {
-        let content = self.lookup(source)?;
-        Some(content.and_then(|content| content.credential(key).ok_or(UnresolvedReference::Key)))
-    }
-
-    /// Returns the content of a source, or why there is none. Returns `None` if the content must be fetched.
-    #[must_use]
-    pub fn lookup(&self, source: &InputObject) -> Option<Result<&SourceContent, UnresolvedReference>> {
-        let Some(version) = self.version(source) else { return Some(Err(UnresolvedReference::Object)) };
-        let fetched = self.sources.fetched(source)?;
-        match &fetched.content {
-            Ok(content) => fetched.versions.iter().any(|known| known == version).then_some(Ok(content)),
-            Err(why) => Some(Err(UnresolvedReference::Unreadable(why.clone()))),
-        }
-    }
-
-    /// Returns the `resourceVersion` of a source that the watch has shown.
-    #[must_use]
-    pub fn version(&self, source: &InputObject) -> Option<&str> {
-        match source.kind {
-            SourceKind::ConfigMap => self.config_maps.version(&source.key),
-            SourceKind::Secret => self.secrets.version(&source.key),
-        }
-    }
-
-    /// Returns the `resourceVersion` of a source if its content is needed but not known.
-    #[must_use]
-    pub fn version_to_fetch(&self, source: &InputObject) -> Option<String> {
-        let is_needed = self.sources.is_used(source) && !matches!(self.lookup(source), Some(Ok(_)));
-        self.version(source).filter(|_| is_needed).map(ToOwned::to_owned)
-    }
-
-    /// Returns the Secrets that contain revisions of a fleet. Their names start with `prefix`.
-    #[must_use]
-    pub fn stored_revisions(&self, namespace: &str, prefix: &str) -> Vec<StoredSecret> {
-        let version = |key| self.secrets.version(key).unwrap_or_default().to_owned();
-        let secrets = self.secrets.with_name_prefix(namespace, prefix);
-        secrets.map(|(key, ())| StoredSecret { name: key.name.clone(), version: version(key) }).collect()
+    fn key(&self, kind: &impl ToString, name: &str) -> InputKey {
+        (kind.to_string(), ObjectKey::new(&self.object.namespace, name))
     }
 }
 
-/// Returns the ConfigMaps and Secrets that a RemoteConfig refers to.
-#[must_use]
-pub fn referenced_by_remote_config(remote_config: &RemoteConfig) -> BTreeSet<InputObject> {
-    let namespace = remote_config.namespace().unwrap_or_default();
-    references(&remote_config.spec).iter().map(|it| InputObject::new(it.kind, &namespace, &it.name)).collect()
+fn spec_version<K: WatchedKind>(object: &K) -> (InputKey, Option<String>) {
+    let version = format!("{}/{}", object.uid().unwrap_or_default(), object.meta().generation.unwrap_or_default());
+    ((K::kind(&()).into(), ObjectKey::of(object)), Some(version))
 }
-
-/// Returns the ConfigMaps and Secrets that ConnectionSettings refer to.
-#[must_use]
-pub fn referenced_by_settings(object: &ConnectionSettings) -> BTreeSet<InputObject> {
-    let namespace = object.namespace().unwrap_or_default();
-    let settings = to_revision_settings(&object.name_any(), &object.spec.opamp);
-    settings.iter().flat_map(FrozenConnectionSettings::references).map(|it| source_of(&namespace, &it)).collect()
-}
-
-/// Returns the object that a reference names.
-#[must_use]
-pub fn source_of(namespace: &str, reference: &CredentialReference) -> InputObject {
-    InputObject::new(reference.kind, namespace, &reference.name)
-}
-
-/// Separates the objects that were created, deleted or got a new spec from those where usually only the status has
-/// changed. Updates the sources of the former.
-fn sort_changes<K: Resource>(
-    kind: ReconciledKind,
-    changes: Vec<ObjectChange<Arc<K>>>,
-    objects: &ObjectCache<Arc<K>>,
-    sources: &mut SourceIndex,
-    references: fn(&K) -> BTreeSet<InputObject>,
-) -> InputChanges {
-    let mut sorted = InputChanges::default();
-    let identity = |object: &Arc<K>| (object.meta().uid.clone(), object.meta().generation);
-    for ObjectChange { key, previous } in changes {
-        let current = objects.get(&key);
-        let key = (kind, key);
-        if previous.as_ref().map(identity) == current.map(identity) {
-            sorted.status_only.insert(key);
-        } else {
-            sources.set(&key, current.map(|object| references(object)).unwrap_or_default());
-            sorted.changed.insert(key);
-        }
-    }
-    sorted
-}
-
-/// Returns `None` for an object that this version cannot decode, so that the cache keeps the last valid state. A newer
-/// version may have written the object. Removes the metadata that is not needed, because `kubectl apply` stores a copy
-/// of the object in an annotation.
-pub(super) fn decode<K: Resource<DynamicType = ()>>(object: DeserializeGuard<K>) -> Option<Arc<K>> {
-    match object.0 {
-        Ok(mut object) => {
-            (object.meta_mut().managed_fields, object.meta_mut().annotations) = (None, None);
-            Some(Arc::new(object))
-        }
-        Err(error) => {
-            let (namespace, name) = (error.metadata.namespace.as_deref(), error.metadata.name.as_deref());
-            tracing::warn!(namespace, name, "cannot decode {}; keeping the last valid version", K::kind(&()));
-            None
-        }
-    }
-}
-
-/// Returns whether a Secret contains a revision or the credentials of a fleet.
-fn is_operator_secret(name: &str) -> bool {
-    name.starts_with(NAME_PREFIX) || name.starts_with(CREDENTIALS_PREFIX)
-}
-
-#[cfg(test)]
-mod tests;

@@ -5,3 +5,5 @@
 
 pub mod plan;
 mod reconcile;
+
+pub(super) use reconcile::run;

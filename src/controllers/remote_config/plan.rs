@@ -6,7 +6,6 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
-    agent_status::merge_patch::serialized_difference,
     api::{
         condition::{ConditionStatus, ConditionType, find, merge, with_warnings},
         reasons::{RemoteConfigReason, readiness_conditions},
@@ -14,15 +13,13 @@ use crate::{
     },
     controllers::{
         agent_fleet::rollout::RolloutVerdict,
-        status_update::{StatusUpdate, transition},
+        status_update::{MAX_LISTED_FLEETS, StatusUpdate, transition},
     },
     revisions::Inspection,
 };
 
-/// Maximum number of fleets in the status. The schema has the same limit.
-const MOST_FLEETS: usize = 64;
 /// Maximum number of warnings in the status. The schema has the same limit.
-const MOST_WARNINGS: usize = 8;
+const MAX_WARNINGS: usize = 8;
 
 /// The validation result of the files. It does not contain their bodies, because it is kept until the RemoteConfig
 /// changes.
@@ -44,12 +41,6 @@ impl ExaminedRemoteConfig {
             ..RemoteConfigResourceStatus::default()
         };
         Self { reasons: inspection.reasons(), files: inspection.findings().is_empty().then(files) }
-    }
-
-    /// Creates the result for a file that exists but could not be read.
-    #[must_use]
-    pub fn unreadable(why: String) -> Self {
-        Self { reasons: vec![(RemoteConfigReason::ReferenceNotReadable, why)], files: None }
     }
 }
 
@@ -76,16 +67,16 @@ pub fn plan(
     examined: &ExaminedRemoteConfig,
     fleets: &[UsingFleet],
     now: Timestamp,
-) -> StatusUpdate {
+) -> Option<StatusUpdate> {
     if remote_config.metadata.deletion_timestamp.is_some() {
-        return StatusUpdate::default();
+        return None;
     }
     let previous = remote_config.status.clone().unwrap_or_default();
     let mut status = previous.clone();
     status.observed_generation = remote_config.metadata.generation.unwrap_or_default();
-    status.fleets = fleets.iter().take(MOST_FLEETS).map(|it| it.name.clone()).collect();
+    status.fleets = fleets.iter().take(MAX_LISTED_FLEETS).map(|it| it.name.clone()).collect();
     let warnings: BTreeSet<&String> = fleets.iter().flat_map(|it| &it.warnings).collect();
-    status.warnings = warnings.into_iter().take(MOST_WARNINGS).cloned().collect();
+    status.warnings = warnings.into_iter().take(MAX_WARNINGS).cloned().collect();
     if let Some(RemoteConfigResourceStatus { hash, size, files, .. }) = &examined.files {
         (status.hash, status.size, status.files) = (hash.clone(), *size, files.clone());
     }
@@ -96,14 +87,14 @@ pub fn plan(
         (*reason, *message) = (found, with_warnings(text, &status.warnings));
     }
     let findings = readiness_conditions(&reasons);
-    let events = transition(&previous.conditions, &findings).into_iter().collect();
+    let event = transition(&previous.conditions, &findings);
     status.conditions = merge(&previous.conditions, findings, Some(status.observed_generation), now);
     // `not_ready_reason` compares the transition time of `Ready` with the start of rollouts, so the time must belong to
     // the current files and fleets.
     if !is_same(&previous, &status) || previous.fleets != status.fleets {
         status.conditions.iter_mut().take(1).for_each(|ready| ready.last_transition_time = Time(now));
     }
-    StatusUpdate { status: serialized_difference(&previous, &status), events }
+    StatusUpdate::between(&previous, &status, event)
 }
 
 /// Returns why valid files are not `Ready`: members of a fleet have rejected them, or have not all answered yet.
@@ -117,7 +108,7 @@ fn not_ready_reason(
 ) -> Option<(RemoteConfigReason, String)> {
     let ready = find(&previous.conditions, ConditionType::Ready);
     let ready = ready.filter(|ready| is_same(previous, status) && ready.status == ConditionStatus::True.as_str());
-    let obstacles = fleets.iter().filter_map(|it| {
+    let reasons = fleets.iter().filter_map(|it| {
         let accepted_at =
             ready.filter(|_| previous.fleets.contains(&it.name)).map(|ready| ready.last_transition_time.0);
         let (reason, why) = match (&it.verdict, accepted_at) {
@@ -128,7 +119,7 @@ fn not_ready_reason(
         };
         Some((reason, format!("fleet {}: {why}", it.name)))
     });
-    obstacles.min_by_key(|(reason, _)| *reason)
+    reasons.min_by_key(|(reason, _)| *reason)
 }
 
 /// Returns whether two statuses describe the same files.
@@ -138,10 +129,14 @@ fn is_same(one: &RemoteConfigResourceStatus, other: &RemoteConfigResourceStatus)
 
 #[cfg(test)]
 mod tests {
+
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::revisions::{ResolvedReferences, inspect};
+    use crate::revisions::{
+        inspect,
+        references::{CredentialReference, ResolvedReferences, UnresolvedReference},
+    };
 
     const NOON: Timestamp = Timestamp::constant(1_800_000_000, 0);
 
@@ -177,15 +172,15 @@ mod tests {
         examined: &ExaminedRemoteConfig,
         fleets: &[UsingFleet],
     ) -> (Value, Vec<&'static str>) {
-        let plan = plan(remote_config, examined, fleets, NOON);
+        let plan = plan(remote_config, examined, fleets, NOON).unwrap_or_default();
         let mut status = serde_json::to_value(&remote_config.status).expect("JSON");
-        for (field, value) in plan.status.as_ref().and_then(Value::as_object).into_iter().flatten() {
+        for (field, value) in plan.patch.as_object().into_iter().flatten() {
             status[field] = value.clone();
         }
         let mut after = remote_config.clone();
         after.status = Some(serde_json::from_value(status.clone()).expect("a status"));
         let again = self::plan(&after, examined, fleets, NOON + jiff::SignedDuration::from_secs(9));
-        assert_eq!(again, StatusUpdate::default(), "once is enough");
+        assert_eq!(again, None, "the second plan is empty");
         (status, plan.events.iter().map(|event| event.reason).collect())
     }
 
@@ -283,7 +278,7 @@ mod tests {
         long_accepted["conditions"][0]["lastTransitionTime"] = json!(before);
         let mut edited_alone = edited(&long_accepted);
         for (case, verdict, expected) in [
-            ("nobody is there", Accepted, "Ready=Valid"),
+            ("no members", Accepted, "Ready=Valid"),
             ("agents come later, and refuse what was edited", Rejected(String::new()), "Ready=AgentsFailed"),
         ] {
             let status = applied_in(&edited_alone, &examined(&edited_alone), &[using("edge", verdict, NOON)]).0;
@@ -308,14 +303,17 @@ mod tests {
                 .is_some_and(|it| it.contains("collector.yaml") && it.contains("line"))
         );
         assert_eq!((&after["hash"], events), (&status["hash"], vec!["InvalidYaml"]));
-        let mended = remote_config("receivers: {otlp: }", &after);
-        assert_eq!(applied(&mended, &examined(&mended), &["edge"]).1, ["Valid"]);
+        let fixed = remote_config("receivers: {otlp: }", &after);
+        assert_eq!(applied(&fixed, &examined(&fixed), &["edge"]).1, ["Valid"]);
     }
 
     #[test]
     fn unreadable_reference_keeps_remote_config_reconciling() {
-        let unreadable = remote_config("", &json!({"observedGeneration": -1}));
-        let why = ExaminedRemoteConfig::unreadable("Secret token could not be read: 403 Forbidden".into());
+        let mut unreadable = remote_config("", &json!({"observedGeneration": -1}));
+        unreadable.spec.files[0].body_from =
+            serde_json::from_value(json!({"secretKeyRef": {"name": "a", "key": "b"}})).unwrap();
+        let refused = (CredentialReference::secret("a", "b"), Err(UnresolvedReference::Unreadable("403".into())));
+        let why = ExaminedRemoteConfig::inspected(&inspect(&unreadable.spec, &[refused].into()));
         let (status, events) = applied(&unreadable, &why, &[]);
         assert_eq!(conditions(&status), ["Ready=ReferenceNotReadable", "Reconciling=ReferenceNotReadable"]);
         assert_eq!(events, ["ReferenceNotReadable"]);

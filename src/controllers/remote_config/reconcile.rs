@@ -1,76 +1,54 @@
-//! Reconciles RemoteConfigs. The status of a RemoteConfig is written after the status of all fleets that name it.
+//! Reconciles RemoteConfigs. The leader writes the status of a RemoteConfig after that of all fleets that name it.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
+use kube::{ResourceExt as _, runtime::controller::Action};
 
 use super::plan::{ExaminedRemoteConfig, UsingFleet, plan};
 use crate::{
-    api::remote_config::RemoteConfig,
+    api::{agent_fleet::AgentFleet, remote_config::RemoteConfig},
     controllers::{
-        agent_fleet::{plan::warnings, rollout::RolloutVerdict},
-        inputs::referenced_by_remote_config,
-        leader::Leader,
-        reconcile::{ObjectStates, Reconciled},
-        reconciled_object::ReconciledKind,
+        agent_fleet::rollout::RolloutVerdict, context::LeaderContext, inputs::InputSnapshot, runtime::ReconcileResult,
     },
-    kubernetes::ObjectKey,
-    revisions::{ResolvedReferences, inspect},
+    revisions::inspect,
 };
 
-impl Reconciled for RemoteConfig {
-    type Computed = ExaminedRemoteConfig;
-    const KIND: ReconciledKind = ReconciledKind::RemoteConfig;
+/// Delay while a fleet has not processed the current files. If its status stays the same, no event reports that it has.
+const FLEET_DELAY: Duration = Duration::from_millis(200);
 
-    fn watched(leader: &Leader, key: &ObjectKey) -> Option<Arc<Self>> {
-        leader.inputs.remote_configs.get(key).cloned()
-    }
-
-    fn states(leader: &mut Leader) -> &mut ObjectStates<Self> {
-        &mut leader.remote_config_states
-    }
-
-    /// Validates the files.
-    fn compute(leader: &mut Leader, _: &ObjectKey, remote_config: &Self) -> Option<ExaminedRemoteConfig> {
-        Some(match leader.resolve_bodies(remote_config)? {
-            Ok(bodies) => ExaminedRemoteConfig::inspected(&inspect(&remote_config.spec, &bodies)),
-            Err(why) => ExaminedRemoteConfig::unreadable(why),
-        })
-    }
+/// Runs the controller until the future is dropped.
+pub async fn run(context: &Arc<LeaderContext>) {
+    context.remote_configs.run(context.fleets.named_objects::<RemoteConfig>(), reconcile, context).await;
 }
 
-impl Leader {
-    pub fn reconcile_remote_config(&mut self, key: ObjectKey) {
-        let Some((remote_config, examined)) = self.prepare::<RemoteConfig>(&key) else { return };
-        // If the status of a fleet is outdated, this RemoteConfig is due again after the fleet's status is updated.
-        let Some(fleets) = self.using_fleets(&key) else { return };
-        let plan = plan(&remote_config, &examined, &fleets, Timestamp::now());
-        self.start_status_update(key, remote_config, plan);
+async fn reconcile(remote_config: Arc<RemoteConfig>, context: Arc<LeaderContext>) -> ReconcileResult {
+    let mut inputs = InputSnapshot::new(&*remote_config, &context.sources);
+    inputs.add_references(&*remote_config);
+    let fleets = inputs.track_fleets::<RemoteConfig>(&context.fleets.store);
+    if let Some(delay) = context.remote_configs.debounce(&inputs) {
+        return Ok(Action::requeue(delay));
     }
+    let object = Arc::clone(&remote_config);
+    let examine = move |references: &_| ExaminedRemoteConfig::inspected(&inspect(&object.spec, references));
+    let examined = context.remote_configs.compute(&inputs, examine).await?;
+    let fleets: Option<Vec<_>> = fleets.iter().map(|fleet| observe_fleet(fleet, &inputs, &context)).collect();
+    let Some(fleets) = fleets else { return Ok(Action::requeue(FLEET_DELAY)) };
+    let update = plan(&remote_config, &examined, &fleets, Timestamp::now());
+    context.remote_configs.apply(&remote_config, update, &context.replica).await
+}
 
-    /// Returns the results of all fleets that name a RemoteConfig, for its current content. Returns `None` until the
-    /// status of each fleet reflects this content. Otherwise, users could read that the RemoteConfig was observed while
-    /// a fleet still reports on the previous content.
-    fn using_fleets(&self, remote_config: &ObjectKey) -> Option<Vec<UsingFleet>> {
-        let fleets = self.fleets_with(ReconciledKind::RemoteConfig, remote_config).into_iter();
-        fleets
-            .map(|key| {
-                let revision = self.fleet_states.get(&key)?.result_in_status()?;
-                let warnings = warnings(&revision).filter(|warning| warning.remote_config == remote_config.name);
-                let warnings = warnings.map(|warning| warning.message.clone()).collect();
-                let fleet = self.latest_fleet(&key)?;
-                let rollout = fleet.status.as_ref().and_then(|status| status.rollout.as_ref());
-                let rollout_started_at = rollout.and_then(|rollout| rollout.started_at.as_ref()).map(|time| time.0);
-                let verdict = RolloutVerdict::of(&fleet, &revision);
-                Some(UsingFleet { name: key.name, warnings, verdict, rollout_started_at })
-            })
-            .collect()
-    }
-
-    /// Returns the bodies that a RemoteConfig refers to, and orders the content that is missing. The result is as for
-    /// [`crate::controllers::inputs::WatchedInputs::bodies`].
-    pub fn resolve_bodies(&mut self, remote_config: &RemoteConfig) -> Option<Result<ResolvedReferences, String>> {
-        self.request_content(referenced_by_remote_config(remote_config));
-        self.inputs.bodies(remote_config)
-    }
+/// Returns `None` until the status of the fleet reflects the current files. Otherwise, users could read that the
+/// RemoteConfig was observed while the fleet still reports on the previous files.
+fn observe_fleet(fleet: &AgentFleet, inputs: &InputSnapshot, context: &LeaderContext) -> Option<UsingFleet> {
+    let revision = context.fleets.reported(fleet, &inputs.versions)?;
+    let warnings = revision.iter().flat_map(|compiled| &compiled.warnings);
+    let warnings = warnings.filter(|warning| warning.remote_config == inputs.object.name);
+    let rollout = fleet.status.as_ref().and_then(|status| status.rollout.as_ref());
+    Some(UsingFleet {
+        name: fleet.name_any(),
+        warnings: warnings.map(|warning| warning.message.clone()).collect(),
+        verdict: RolloutVerdict::of(fleet, &revision),
+        rollout_started_at: rollout.and_then(|rollout| rollout.started_at.as_ref()).map(|time| time.0),
+    })
 }

@@ -180,30 +180,18 @@ impl StoredFleet {
     /// Reads a fleet. If it is invalid, logs a warning and returns `None`, so that the last valid version stays in use.
     fn decode(fleet: GuardedFleet) -> Option<Self> {
         let ObjectKey { namespace, name } = ObjectKey::of(&fleet);
-        let decoded = fleet.0.map_err(|invalid| invalid.error).and_then(|fleet| {
-            let referenced = RevisionReferences::of(&fleet).map_err(|error| error.to_string())?;
-            Ok((fleet, referenced))
+        let fleet = fleet.0.inspect_err(|invalid| {
+            let error = &invalid.error;
+            tracing::warn!(namespace, fleet = name, error, "cannot decode AgentFleet; keeping the last valid version");
         });
-        match decoded {
-            Ok((fleet, referenced)) => {
-                let records = fleet.status.iter().flat_map(|status| &status.revisions);
-                Some(Self {
-                    entry: Arc::new(FleetEntry::new(&fleet, Offering::NotLoaded)?),
-                    referenced,
-                    recorded_hashes: records.map(|record| record.hash.clone()).collect(),
-                    loaded: BTreeMap::new(),
-                })
-            }
-            Err(error) => {
-                tracing::warn!(
-                    namespace,
-                    fleet = name,
-                    error,
-                    "cannot decode AgentFleet; keeping the last valid version"
-                );
-                None
-            }
-        }
+        let fleet = fleet.ok()?;
+        let records = fleet.status.iter().flat_map(|status| &status.revisions);
+        Some(Self {
+            entry: Arc::new(FleetEntry::new(&fleet, Offering::NotLoaded)?),
+            referenced: RevisionReferences::of(fleet.status.as_ref()),
+            recorded_hashes: records.map(|record| record.hash.clone()).collect(),
+            loaded: BTreeMap::new(),
+        })
     }
 
     /// Continues to offer the revisions of the previous state until [`Self::update_offering`] replaces them. Returns
@@ -250,13 +238,11 @@ impl StoredFleet {
 /// Reads the credentials in a Secret. If it is invalid, logs a warning and returns `None`, so that the previous
 /// credentials stay in use.
 fn parse_credentials(secret: &Secret) -> Option<Arc<Credentials>> {
-    Credentials::from_secret(secret)
-        .inspect_err(|error| {
-            let (namespace, name) = (secret.metadata.namespace.as_deref(), secret.metadata.name.as_deref());
-            tracing::warn!(namespace, name, %error, "invalid credentials Secret; keeping the previous credentials");
-        })
-        .ok()
-        .map(Arc::new)
+    let credentials = Credentials::from_secret(secret);
+    if credentials.is_none() {
+        tracing::warn!(secret = %ObjectKey::of(secret), "no AgentFleet owns the Secret; keeping the previous credentials");
+    }
+    credentials.map(Arc::new)
 }
 
 /// Parses a resource version. Versions of the same object are increasing numbers, which Kubernetes guarantees since

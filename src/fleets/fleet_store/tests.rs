@@ -170,10 +170,20 @@ fn invalid_agent_fleet_keeps_the_last_valid_state() {
     store.apply(&None, Event::InitApply(unreadable));
     store.apply(&None, Event::InitDone);
     assert_eq!(served(&store), Some((loaded("one").hash(), 1)));
-    let mut half = offering("two", 2);
-    half["rollout"]["threshold"] = json!("half");
-    store.apply(&None, Event::Apply(guard(fleet(2, &half))));
-    assert_eq!(served(&store), Some((loaded("one").hash(), 1)));
+}
+
+#[test]
+fn rollout_of_a_newer_version_offers_the_current_revision() {
+    let mut store = FleetStore::new(&[None]);
+    let record =
+        json!({"hash": loaded("two").hash().to_string(), "createdAt": "2026-01-01T00:00:00Z", "outcome": "New"});
+    let status = json!({"currentRevision": short("one"), "updateRevision": short("two"), "revisions": [record],
+        "rollout": {"phase": "New", "epoch": 2, "threshold": "half"}});
+    store.apply(&None, Event::Apply(guard(fleet(1, &status))));
+    insert(&mut store, "one").unwrap();
+    insert(&mut store, "two").unwrap();
+    assert_eq!(served(&store), Some((loaded("one").hash(), 2)));
+    assert_eq!(store.fleets.iter().next().unwrap().1.referenced.threshold, crate::fleets::Threshold::Below(0));
 }
 
 #[test]

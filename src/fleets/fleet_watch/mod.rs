@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    panic::resume_unwind,
     sync::Arc,
     time::Duration,
 };
@@ -13,6 +14,7 @@ use kube::Api;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use tokio::{
     sync::{Semaphore, mpsc, watch},
+    task::spawn_blocking,
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
@@ -290,8 +292,10 @@ impl FleetWatcher {
 
 async fn read_revision(secrets: &Api<Secret>, name: &str) -> ReadResult {
     let secret = timeout(READ_TIMEOUT, secrets.get(name)).await.map_err(|_| RequestError::NoAnswer)?;
-    let (hash, revision) = Revision::from_secret(&secret.map_err(RequestError::from)?)?;
-    Ok(Arc::new(LoadedRevision::new(hash, revision)))
+    let secret = secret.map_err(RequestError::from)?;
+    // A large revision would block the sessions that run on this thread.
+    let load = move || Revision::from_secret(&secret).map(|(hash, revision)| LoadedRevision::new(hash, revision));
+    Ok(Arc::new(spawn_blocking(load).await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)))?))
 }
 
 #[cfg(test)]

@@ -2,17 +2,22 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::{Api, Client};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{HolderIdentity, RENEWAL_INTERVAL, decide::LeaseOwnership, lease_lock::LeaseLock};
+use super::{
+    HolderIdentity, RENEWAL_INTERVAL, decide::LeaseOwnership, lease_lock::LeaseLock, replica_liveness::ReplicaLiveness,
+};
+use crate::kubernetes::{WatchClient, watch_config};
 
 /// Label of the Leases that are heartbeats of replicas. Its value is [`ROLE_REPLICA`].
-pub const ROLE_LABEL: &str = "opamp.dev/lease";
+const ROLE_LABEL: &str = "opamp.dev/lease";
 /// The value of [`ROLE_LABEL`].
-pub const ROLE_REPLICA: &str = "replica";
+const ROLE_REPLICA: &str = "replica";
 
 /// This replica's own Lease.
 pub struct ReplicaLease {
@@ -53,6 +58,19 @@ impl ReplicaLease {
                 RENEWAL_INTERVAL
             }
             Err(_) => Duration::from_secs(1),
+        }
+    }
+}
+
+/// Records the heartbeats of all replicas until the future is dropped. `namespace` is the operator's namespace.
+pub async fn watch_replicas(liveness: &Mutex<ReplicaLiveness>, watches: &WatchClient, namespace: &str) {
+    let config = watch_config().labels(&format!("{ROLE_LABEL}={ROLE_REPLICA}"));
+    let mut events = watches.watch(Api::namespaced(watches.client().clone(), namespace), config);
+    while let Some(event) = events.next().await {
+        match event {
+            Some(event) => liveness.lock().apply(event, Instant::now().into_std()),
+            // The watch has failed, so heartbeats may be missing although their replica is alive.
+            None => liveness.lock().restart_observation(Instant::now().into_std()),
         }
     }
 }

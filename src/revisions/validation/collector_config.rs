@@ -3,7 +3,7 @@
 use opamp::text::shorten;
 use serde_json::Value;
 
-use super::{finding::Warning, remote_config::InspectedFile, selector_overlap::are_mutually_exclusive};
+use super::{remote_config::InspectedFile, selector_overlap::are_mutually_exclusive};
 use crate::{
     api::agent_fleet::RemoteConfigEntry,
     revisions::{revision::quoting, yaml::Quoting},
@@ -24,6 +24,15 @@ const PIPELINE_LISTS: [ComponentList; 3] = [
     ("processors", &["processors"]),
     ("exporters", &["exporters", "connectors"]),
 ];
+
+/// A possible mistake that does not prevent a revision.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Warning {
+    /// The name of the `RemoteConfig` that causes the warning.
+    pub remote_config: String,
+    /// What is wrong, and in which file. Never quotes content from a Secret.
+    pub message: String,
+}
 
 /// The known components of a file.
 #[derive(Clone, Debug)]

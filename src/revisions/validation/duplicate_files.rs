@@ -1,25 +1,24 @@
 //! Finds file names that one agent could receive twice.
 
-use super::{finding::Finding, selector_overlap::are_mutually_exclusive};
-use crate::api::{agent_fleet::RemoteConfigEntry, reasons::FleetReason, remote_config::ConfigFile};
+use super::selector_overlap::are_mutually_exclusive;
+use crate::api::{agent_fleet::RemoteConfigEntry, remote_config::ConfigFile};
 
 /// Maximum number of clashes to report. The author fixes the first ones first.
-const MAX_FINDINGS: usize = 8;
+const MAX_CLASHES: usize = 8;
 
 /// An entry of a fleet, with the files of its `RemoteConfig`.
 type EntryFiles<'a> = (&'a RemoteConfigEntry, &'a [ConfigFile]);
 
-/// Returns a finding for each pair of entries that could give one agent two files with the same name, or a file with an
+/// Returns a message for each pair of entries that could give one agent two files with the same name, or a file with an
 /// empty name next to another file. File names are the keys of a map in the protocol (CFG-12), and only a single file
 /// may have an empty name (CFG-13). Also finds clashes within one entry.
-pub(crate) fn find_clashes(entries: &[EntryFiles<'_>]) -> Vec<Finding> {
+pub(crate) fn find_clashes(entries: &[EntryFiles<'_>]) -> Vec<String> {
     let within = entries.iter().filter_map(clash_within);
     let pairs = entries
         .iter()
         .enumerate()
         .flat_map(|(index, first)| entries[index + 1..].iter().filter_map(move |second| clash_between(first, second)));
-    let messages = within.chain(pairs).take(MAX_FINDINGS);
-    messages.map(|message| Finding::fleet(FleetReason::FileNameClash, message)).collect()
+    within.chain(pairs).take(MAX_CLASHES).collect()
 }
 
 fn clash_within((entry, files): &EntryFiles<'_>) -> Option<String> {
@@ -73,7 +72,7 @@ mod tests {
         (RemoteConfigEntry { name: remote_config.into(), selector }, files.iter().map(file).collect())
     }
 
-    fn clashes(entries: &[Entry]) -> Vec<Finding> {
+    fn clashes(entries: &[Entry]) -> Vec<String> {
         find_clashes(&entries.iter().map(|(entry, files)| (entry, &files[..])).collect::<Vec<_>>())
     }
 
@@ -103,14 +102,13 @@ mod tests {
     #[test]
     fn clash_message_names_the_file_and_both_remote_configs() {
         let entries = ["base", "gpu"].map(|name| entry(name, None, &["rules.yaml"]));
-        let [Finding::Fleet { reason, message }] = &clashes(&entries)[..] else { panic!("one finding on the fleet") };
-        assert_eq!(*reason, FleetReason::FileNameClash);
+        let [message] = &clashes(&entries)[..] else { panic!("one clash") };
         assert!(["\"rules.yaml\"", "base", "gpu"].iter().all(|word| message.contains(word)), "{message}");
     }
 
     #[test]
     fn limits_the_number_of_reported_clashes() {
         let entries: Vec<_> = (0..64).map(|_| entry("x", None, &["a"])).collect();
-        assert_eq!(clashes(&entries).len(), MAX_FINDINGS);
+        assert_eq!(clashes(&entries).len(), MAX_CLASHES);
     }
 }

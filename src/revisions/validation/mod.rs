@@ -3,6 +3,5 @@
 pub mod collector_config;
 pub mod credentials;
 pub mod duplicate_files;
-pub mod finding;
 pub mod remote_config;
 mod selector_overlap;

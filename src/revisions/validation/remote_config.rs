@@ -1,7 +1,8 @@
 //! Validates a single `RemoteConfig`: whether its files and values exist and have the declared format.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use opamp::offers::ConfigHash;
 use serde_json::Value;
 
@@ -9,10 +10,10 @@ use super::collector_config::Components;
 use crate::{
     api::{
         reasons::RemoteConfigReason,
-        remote_config::{ConfigFileStatus, ConfigFormat, RemoteConfigSpec, TemplateMode},
+        remote_config::{BodySource, ConfigFile, ConfigFileStatus, ConfigFormat, RemoteConfigSpec, TemplateMode},
     },
     revisions::{
-        references::{ResolvedReferences, resolve, resolve_value},
+        references::{CredentialReference, ResolvedReferences, SourceKind, UnresolvedReference, lookup},
         revision::{ContentOrigin, RevisionFile, RevisionValue, quoting},
         template::Template,
         yaml::{self, Quoting},
@@ -23,14 +24,17 @@ use crate::{
 /// only inline bodies, and counts characters.
 pub const MAX_BYTES: usize = 900_000;
 
+/// The reason and the message of a condition.
+type FileFault = (RemoteConfigReason, String);
+
 /// The validation result of a `RemoteConfig`.
 #[derive(Clone, Debug)]
 pub struct Inspection {
-    /// The files that could be resolved, in the order of the spec.
+    /// The valid files, in the order of the spec.
     pub(crate) files: Vec<InspectedFile>,
     /// The values that could be resolved, by name.
     pub(crate) values: BTreeMap<String, RevisionValue>,
-    findings: Vec<(RemoteConfigReason, String)>,
+    findings: Vec<FileFault>,
 }
 
 #[derive(Clone, Debug)]
@@ -44,29 +48,15 @@ pub(crate) struct InspectedFile {
 pub fn inspect(spec: &RemoteConfigSpec, bodies: &ResolvedReferences) -> Inspection {
     let mut inspection = Inspection { files: Vec::new(), values: BTreeMap::new(), findings: Vec::new() };
     for value in &spec.values {
-        match resolve_value(value, bodies) {
+        match resolve_value(&value.value_from, bodies) {
             Ok(found) => drop(inspection.values.insert(value.name.clone(), found)),
             Err((reason, why)) => inspection.findings.push((reason, format!("value {:?}: {why}", value.name))),
         }
     }
     for file in &spec.files {
-        let mut found = |reason, message: String| {
-            inspection.findings.push((reason, format!("file {:?}: {message}", file.name)));
-        };
-        let (origin, body) = match resolve(file, bodies) {
-            Ok(resolved) => resolved,
-            Err(message) => {
-                found(RemoteConfigReason::ReferenceNotFound, message);
-                continue;
-            }
-        };
-        let components = check(spec, &body, quoting(origin)).unwrap_or_else(|(reason, message)| {
-            found(reason, message);
-            Components::None
-        });
-        let content_type = file.content_type.clone().unwrap_or_default();
-        let file = RevisionFile { name: file.name.clone(), content_type, origin, body };
-        inspection.files.push(InspectedFile { file, components });
+        if let Err((reason, why)) = inspection.add_file(file, spec, bodies) {
+            inspection.findings.push((reason, format!("file {:?}: {why}", file.name)));
+        }
     }
     let size = inspection.bytes();
     if size > MAX_BYTES {
@@ -76,25 +66,72 @@ pub fn inspect(spec: &RemoteConfigSpec, bodies: &ResolvedReferences) -> Inspecti
     inspection
 }
 
+/// Returns all references in the files and values of a `RemoteConfig`.
+pub fn references(spec: &RemoteConfigSpec) -> BTreeSet<CredentialReference> {
+    let bodies = spec.files.iter().filter_map(|file| file.body_from.as_ref());
+    bodies.chain(spec.values.iter().map(|value| &value.value_from)).filter_map(reference).collect()
+}
+
+fn reference(source: &BodySource) -> Option<CredentialReference> {
+    CredentialReference::of(source.config_map_key_ref.as_ref(), source.secret_key_ref.as_ref())
+}
+
+fn resolve(reference: &CredentialReference, bodies: &ResolvedReferences) -> Result<(ContentOrigin, Bytes), FileFault> {
+    match (lookup(reference, bodies), reference.kind) {
+        (Ok(found), SourceKind::ConfigMap) => Ok((ContentOrigin::ConfigMap, found.value)),
+        (Ok(found), SourceKind::Secret) => Ok((ContentOrigin::Secret, found.value)),
+        (Err(error @ UnresolvedReference::Unreadable(_)), _) => {
+            Err((RemoteConfigReason::ReferenceNotReadable, error.describe(reference)))
+        }
+        (Err(error), _) => Err((RemoteConfigReason::ReferenceNotFound, error.describe(reference))),
+    }
+}
+
+fn resolve_value(source: &BodySource, bodies: &ResolvedReferences) -> Result<RevisionValue, FileFault> {
+    let incomplete = "valueFrom has neither configMapKeyRef nor secretKeyRef";
+    let reference = reference(source).ok_or_else(|| (RemoteConfigReason::ReferenceNotFound, incomplete.into()))?;
+    let (origin, text) = resolve(&reference, bodies)?;
+    let not_text = |_| (RemoteConfigReason::NotText, format!("{reference} is not valid UTF-8"));
+    Ok(RevisionValue { origin, text: String::from_utf8(text.into()).map_err(not_text)? })
+}
+
 impl Inspection {
+    fn add_file(
+        &mut self,
+        file: &ConfigFile,
+        spec: &RemoteConfigSpec,
+        bodies: &ResolvedReferences,
+    ) -> Result<(), FileFault> {
+        let (origin, body) = match (file.body_from.as_ref().and_then(reference), &file.body) {
+            (Some(reference), _) => resolve(&reference, bodies)?,
+            (None, Some(body)) => (ContentOrigin::Inline, body.clone().into()),
+            (None, None) => return Err((RemoteConfigReason::ReferenceNotFound, "it has no body or bodyFrom".into())),
+        };
+        let components = check(spec, &body, quoting(origin))?;
+        let content_type = file.content_type.clone().unwrap_or_default();
+        let file = RevisionFile { name: file.name.clone(), content_type, origin, body };
+        self.files.push(InspectedFile { file, components });
+        Ok(())
+    }
+
     /// Returns the reasons and messages of all faults: those of values first, then those of files in the order of the
     /// spec. Empty if the `RemoteConfig` is valid.
     #[must_use]
-    pub fn findings(&self) -> &[(RemoteConfigReason, String)] {
+    pub fn findings(&self) -> &[FileFault] {
         &self.findings
     }
 
     /// Returns the reasons and messages for the conditions. If there are no findings, the only reason is `Valid`.
     #[must_use]
-    pub fn reasons(&self) -> Vec<(RemoteConfigReason, String)> {
+    pub fn reasons(&self) -> Vec<FileFault> {
         if self.findings.is_empty() { vec![(RemoteConfigReason::Valid, String::new())] } else { self.findings.clone() }
     }
 
-    /// Returns the hash over all files and values, or `None` if one of them is missing. It is computed like the hash in
+    /// Returns the hash over all files and values, or `None` if one of them is invalid. It is computed like the hash in
     /// an offer: an agent that receives exactly these files, none of them a template, is offered the same hash.
     #[must_use]
     pub fn hash(&self) -> Option<ConfigHash> {
-        if self.findings.iter().any(|(reason, _)| *reason == RemoteConfigReason::ReferenceNotFound) {
+        if !self.findings.is_empty() {
             return None;
         }
         let mut files: Vec<&RevisionFile> = self.files.iter().map(|inspected| &inspected.file).collect();
@@ -127,7 +164,7 @@ impl Inspection {
 }
 
 /// Validates the body of a file and returns the components that it defines, as far as they are known.
-fn check(spec: &RemoteConfigSpec, body: &[u8], quoting: Quoting) -> Result<Components, (RemoteConfigReason, String)> {
+fn check(spec: &RemoteConfigSpec, body: &[u8], quoting: Quoting) -> Result<Components, FileFault> {
     let text = std::str::from_utf8(body)
         .map_err(|error| (RemoteConfigReason::NotText, format!("invalid UTF-8 at byte {}", error.valid_up_to())));
     match (spec.template, spec.format) {
@@ -168,18 +205,17 @@ fn check_template(spec: &RemoteConfigSpec, source: &str, quoting: Quoting) -> Re
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use serde_json::json;
 
     use super::*;
-    use crate::revisions::references::{BodyReference, Missing, SourceKind, references};
+    use crate::revisions::credentials::Credential;
 
     fn spec(template: &str, format: &str, files: &Value) -> RemoteConfigSpec {
         serde_json::from_value(json!({"template": template, "format": format, "files": files})).unwrap()
     }
 
-    fn secret(key: &str) -> BodyReference {
-        BodyReference { kind: SourceKind::Secret, name: "credentials".into(), key: key.into() }
+    fn secret(key: &str) -> CredentialReference {
+        CredentialReference { kind: SourceKind::Secret, name: "credentials".into(), key: key.into() }
     }
 
     fn from_secret() -> Value {
@@ -190,7 +226,8 @@ mod tests {
     fn remote_config_findings_have_a_reason_and_a_location() {
         use RemoteConfigReason::{InvalidTemplate, InvalidYaml, NotText, ReferenceNotFound, TooLarge};
         let inline = |body: &str| json!([{"name": "a", "body": body}]);
-        let found = |body: &'static [u8]| BTreeMap::from([(secret("a"), Ok(Bytes::from_static(body)))]);
+        let found =
+            |body: &'static [u8]| BTreeMap::from([(secret("a"), Ok(Credential::new(Bytes::from_static(body), None)))]);
         let lost = |missing| BTreeMap::from([(secret("a"), Err(missing))]);
         let (collector, opaque, none) = ("OpenTelemetryCollector", "Opaque", BTreeMap::new);
         for (case, spec, bodies, reason, message) in [
@@ -239,14 +276,14 @@ mod tests {
             (
                 "no object",
                 spec("Disabled", opaque, &from_secret()),
-                lost(Missing::Object),
+                lost(UnresolvedReference::Object),
                 ReferenceNotFound,
                 "file \"a\": Secret credentials does not exist",
             ),
             (
                 "no key",
                 spec("Disabled", opaque, &from_secret()),
-                lost(Missing::Key),
+                lost(UnresolvedReference::Key),
                 ReferenceNotFound,
                 "file \"a\": Secret credentials has no key a",
             ),
@@ -282,18 +319,24 @@ mod tests {
     #[test]
     fn reports_missing_binary_and_undefined_template_values() {
         use RemoteConfigReason::{InvalidTemplate, NotText, ReferenceNotFound, Valid};
-        let found = |value: &'static [u8]| Ok(Bytes::from_static(value));
+        let found = |value: &'static [u8]| Ok(Credential::new(Bytes::from_static(value), None));
         let value = "value \"token\": ";
         for (case, body, source, reason, message) in [
             ("good", "a: {{ values.token }}", found(b"canary"), Valid, String::new()),
             (
                 "no object",
                 "a",
-                Err(Missing::Object),
+                Err(UnresolvedReference::Object),
                 ReferenceNotFound,
                 format!("{value}Secret credentials does not exist"),
             ),
-            ("no key", "a", Err(Missing::Key), ReferenceNotFound, format!("{value}Secret credentials has no key a")),
+            (
+                "no key",
+                "a",
+                Err(UnresolvedReference::Key),
+                ReferenceNotFound,
+                format!("{value}Secret credentials has no key a"),
+            ),
             ("bytes", "a", found(b"\xff"), NotText, format!("{value}key a of Secret credentials is not valid UTF-8")),
             (
                 "another name",
@@ -319,14 +362,16 @@ mod tests {
             "values": [{"name": "token", "valueFrom": {"secretKeyRef": {"name": "credentials", "key": "a"}}}],
         }))
         .unwrap();
-        let with = |value| inspect(&spec, &BTreeMap::from([(secret("a"), Ok(Bytes::from_static(value)))]));
+        let with = |value| {
+            inspect(&spec, &BTreeMap::from([(secret("a"), Ok(Credential::new(Bytes::from_static(value), None)))]))
+        };
         assert_ne!(with(b"one").hash(), with(b"two").hash());
         assert_eq!(with(b"one").bytes(), "{{ values.token }}one".len());
     }
 
     #[test]
     fn accepts_valid_remote_configs() {
-        let bytes = BTreeMap::from([(secret("a"), Ok(Bytes::from_static(b"\xff\0")))]);
+        let bytes = BTreeMap::from([(secret("a"), Ok(Credential::new(Bytes::from_static(b"\xff\0"), None)))]);
         let inline = |body: &str| json!([{"name": "a", "body": body}]);
         for (case, spec) in [
             ("bytes of any kind", spec("Disabled", "Opaque", &from_secret())),
@@ -359,7 +404,7 @@ mod tests {
 
     #[test]
     fn status_omits_the_hash_of_a_file_from_a_secret() {
-        let bodies = BTreeMap::from([(secret("a"), Ok(Bytes::from_static(b"hunter2")))]);
+        let bodies = BTreeMap::from([(secret("a"), Ok(Credential::new(Bytes::from_static(b"hunter2"), None)))]);
         let inspection = inspect(&spec("Disabled", "Opaque", &from_secret()), &bodies);
         let statuses = inspection.file_statuses();
         assert_eq!((statuses[0].size, &statuses[0].hash), (7, &None));
@@ -388,7 +433,7 @@ mod tests {
                 b"{{ values.canary }}",
                 b"canary\xff",
             ] {
-                let bodies = BTreeMap::from([(secret("a"), Ok(Bytes::from_static(body)))]);
+                let bodies = BTreeMap::from([(secret("a"), Ok(Credential::new(Bytes::from_static(body), None)))]);
                 let inspection = inspect(&spec(template, format, &from_secret()), &bodies);
                 assert!(!format!("{:?}", inspection.findings()).contains("canary"), "{:?}", inspection.findings());
             }

@@ -1,6 +1,6 @@
 //! Checks whether two selectors are mutually exclusive.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeMap, slice};
 
 use crate::api::selector::{AttributeOperator, AttributeRequirement, AttributeSelector};
 
@@ -8,59 +8,27 @@ use crate::api::selector::{AttributeOperator, AttributeRequirement, AttributeSel
 /// independent of each other, so two selectors are mutually exclusive if and only if they conflict on a single key.
 #[must_use]
 pub fn are_mutually_exclusive(first: Option<&AttributeSelector>, second: Option<&AttributeSelector>) -> bool {
-    let selectors: Vec<&AttributeSelector> = first.into_iter().chain(second).collect();
-    keys(&selectors).into_iter().any(|key| {
-        let mut values = AttributeConstraints::default();
-        for selector in &selectors {
-            if let Some(value) = selector.match_attributes.get(key) {
-                values.restrict_to(BTreeSet::from([value.as_str()]));
-            }
-            let requirements = selector.match_expressions.iter().filter(|requirement| requirement.key == key);
-            requirements.for_each(|requirement| values.apply(requirement));
+    let mut by_key: BTreeMap<&str, Vec<(AttributeOperator, &[String])>> = BTreeMap::new();
+    for selector in first.into_iter().chain(second) {
+        for (key, value) in &selector.match_attributes {
+            by_key.entry(key).or_default().push((AttributeOperator::In, slice::from_ref(value)));
         }
-        values.is_empty()
-    })
-}
-
-fn keys<'a>(selectors: &[&'a AttributeSelector]) -> BTreeSet<&'a str> {
-    let attributes = selectors.iter().flat_map(|selector| selector.match_attributes.keys().map(String::as_str));
-    let expressions = selectors.iter().flat_map(|selector| selector.match_expressions.iter().map(|r| r.key.as_str()));
-    attributes.chain(expressions).collect()
-}
-
-/// The values that one attribute may have under all requirements of both selectors.
-#[derive(Default)]
-struct AttributeConstraints<'a> {
-    /// The allowed values. `None` allows any value.
-    permitted: Option<BTreeSet<&'a str>>,
-    denied: BTreeSet<&'a str>,
-    must_be_present: bool,
-    must_be_absent: bool,
-}
-
-impl<'a> AttributeConstraints<'a> {
-    fn apply(&mut self, requirement: &'a AttributeRequirement) {
-        let listed = requirement.values.iter().map(String::as_str);
-        match requirement.operator {
-            AttributeOperator::In => self.restrict_to(listed.collect()),
-            AttributeOperator::NotIn => self.denied.extend(listed),
-            AttributeOperator::Exists => self.must_be_present = true,
-            AttributeOperator::DoesNotExist => self.must_be_absent = true,
+        for AttributeRequirement { key, operator, values } in &selector.match_expressions {
+            by_key.entry(key).or_default().push((*operator, values));
         }
     }
+    by_key.values().any(|requirements| !is_satisfiable(requirements))
+}
 
-    fn restrict_to(&mut self, values: BTreeSet<&'a str>) {
-        self.must_be_present = true;
-        self.permitted = Some(match self.permitted.take() {
-            None => values,
-            Some(before) => before.intersection(&values).copied().collect(),
-        });
+/// Returns whether one attribute can meet all these requirements.
+fn is_satisfiable(requirements: &[(AttributeOperator, &[String])]) -> bool {
+    use AttributeOperator::{DoesNotExist, Exists, In, NotIn};
+    let lists = |wanted| requirements.iter().filter(move |(operator, _)| *operator == wanted).map(|(_, list)| *list);
+    if lists(DoesNotExist).next().is_some() {
+        return lists(Exists).chain(lists(In)).next().is_none();
     }
-
-    fn is_empty(&self) -> bool {
-        let no_value_left = self.permitted.as_ref().is_some_and(|permitted| permitted.is_subset(&self.denied));
-        self.must_be_present && (self.must_be_absent || no_value_left)
-    }
+    let is_allowed = |value| lists(In).all(|it| it.contains(value)) && !lists(NotIn).any(|it| it.contains(value));
+    lists(In).next().is_none_or(|candidates| candidates.iter().any(is_allowed))
 }
 
 #[cfg(test)]

@@ -1,28 +1,32 @@
 //! Plans what to write for a fleet, based on its observed state. This module does no I/O.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use jiff::Timestamp;
 use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::Time};
-use serde_json::Value;
 
 use super::{
     credentials::{CredentialsPlan, CredentialsSecretChange},
-    fleet_counters::{FleetCounters, RolloutTarget},
+    fleet_counters::count,
     rollout,
 };
 use crate::{
-    agent_status::merge_patch::serialized_difference,
+    agent_status::agent_summary::AgentSummary,
     api::{
         agent_fleet::{AgentFleet, AgentFleetStatus, RevisionOutcome, RevisionRecord, RolloutPhase, RolloutStatus},
         condition::{merge, with_warnings},
         enrollment::EnrollmentMethod,
         reasons::{FleetReason, readiness_conditions},
     },
-    controllers::{inputs::StoredSecret, status_update::transition},
-    fleets::{Policy, Threshold},
+    controllers::status_update::{StatusUpdate, transition},
+    fleets::{Policy, Threshold, fleet::RevisionReferences},
     kubernetes::events::{Severity, Transition},
-    revisions::{Compiled, revision_secret::revision_secret_name, validation::finding::Warning},
+    revisions::{
+        compile::CompilationResult, revision_secret::revision_secret_name, validation::collector_config::Warning,
+    },
 };
 
 /// Number of digits in the short form of a revision's hash.
@@ -31,14 +35,6 @@ const SHORT: usize = 10;
 /// The reason of the event for a new revision.
 const REVISION_CREATED: &str = "RevisionCreated";
 
-/// The result of compiling the inputs of a fleet: the revision, or why the inputs are invalid, most important first.
-pub type CompilationResult = Result<Compiled, Vec<(FleetReason, String)>>;
-
-/// Returns the possible mistakes in the revision.
-pub fn warnings(result: &CompilationResult) -> impl Iterator<Item = &Warning> {
-    result.iter().flat_map(|compiled| &compiled.warnings)
-}
-
 /// The observed state apart from the fleet object itself.
 #[derive(Clone, Debug)]
 pub struct ObservedFleetState<'a> {
@@ -46,10 +42,10 @@ pub struct ObservedFleetState<'a> {
     pub inputs: &'a CompilationResult,
     /// The plan for the credentials that the members are offered.
     pub credentials: &'a CredentialsPlan,
-    /// The existing Secrets with revisions of the fleet.
-    pub stored: &'a [StoredSecret],
-    /// The fleet's counters, or `None` if its members were not counted yet.
-    pub counters: Option<&'a FleetCounters>,
+    /// The `resourceVersion` of each existing Secret with a revision of the fleet, by name.
+    pub stored: &'a BTreeMap<String, String>,
+    /// The members that have an Agent object, ordered by UID.
+    pub members: &'a [Arc<AgentSummary>],
     /// The maximum number of Agent objects, if it is reached.
     pub reached_object_limit: Option<usize>,
     /// Problems with the client CAs and with the issuer of certificates, as reasons for conditions.
@@ -66,20 +62,10 @@ pub struct AgentFleetPlan {
     pub credentials: CredentialsSecretChange,
     /// The Secret of the revision. It must exist before the status names it.
     pub create: Option<Secret>,
-    /// A merge patch for the status.
-    pub status: Option<Value>,
-    /// The Secrets of revisions that the status no longer names.
-    pub obsolete: Vec<StoredSecret>,
-    /// The events to publish.
-    pub events: Vec<Transition>,
-}
-
-impl AgentFleetPlan {
-    /// Returns whether there is nothing to write.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
+    /// The change of the status.
+    pub status: Option<StatusUpdate>,
+    /// The name and `resourceVersion` of each Secret with a revision that the status no longer names.
+    pub obsolete: Vec<(String, String)>,
 }
 
 /// Plans the writes that bring a fleet in line with its observed state.
@@ -92,41 +78,38 @@ pub fn plan(fleet: &AgentFleet, observed: &ObservedFleetState<'_>, now: Timestam
         return AgentFleetPlan::default();
     }
     let previous = fleet.status.clone().unwrap_or_default();
-    let (mut status, mut events) = (previous.clone(), Vec::new());
-    let target = observed.inputs.as_ref().ok().map(|compiled| compiled.revision.hash().to_string());
-    if let Some(target) = target.as_ref().filter(|target| !is_offered(&previous, target)) {
-        offer(&mut status, target, now);
-        events.push(Transition {
-            severity: Severity::Normal,
-            reason: REVISION_CREATED,
-            note: format!("revision {} is offered to all members", short(target)),
-        });
+    let (mut status, mut events, mut create) = (previous.clone(), Vec::new(), None);
+    if let Ok(compiled) = observed.inputs {
+        let target = compiled.revision.hash().to_string();
+        if !is_offered(&previous, &target) {
+            offer(&mut status, &target, now);
+            let note = format!("revision {} is offered to all members", short(&target));
+            events.push(Transition { severity: Severity::Normal, reason: REVISION_CREATED, note });
+        }
+        // The Secret is missing if the revision is new, or if a user has deleted it.
+        create =
+            (!observed.stored.contains_key(&secret_of(fleet, &target))).then(|| compiled.revision.to_secret(fleet));
+        let warning = |Warning { remote_config, message }: &Warning| format!("RemoteConfig {remote_config}, {message}");
+        status.warnings = compiled.warnings.iter().map(warning).collect();
     }
     // Drop the oldest revisions from the history. The offered revision is the first one and is never dropped.
     let limit = usize::try_from(fleet.spec.revision_history_limit).unwrap_or_default();
     status.revisions.truncate(limit.saturating_add(1));
     status.observed_generation = fleet.metadata.generation.unwrap_or_default();
-    // If the inputs are invalid, the offered revision and its warnings stay.
-    if observed.inputs.is_ok() {
-        let warning = |Warning { remote_config, message }: &Warning| format!("RemoteConfig {remote_config}, {message}");
-        status.warnings = warnings(observed.inputs).map(warning).collect();
-    }
-    let target_offer = RolloutTarget::in_status(fleet, &status);
-    if let Some(counters) = observed.counters.map(|counters| counters.compared_with(&target_offer)) {
-        rollout::advance(&mut status, &counters, now);
-        status.agents = Some(counters.counts);
-        status.failures = counters.failures;
-    }
+    let uid = fleet.metadata.uid.as_deref().unwrap_or_default();
+    let counters = count(observed.members, uid, &RevisionReferences::of(Some(&status)), now);
+    rollout::advance(&mut status, &counters, now);
+    (status.agents, status.failures) = (Some(counters.counts), counters.failures);
     let findings = readiness_conditions(&reasons(fleet, observed, &status));
     events.extend(transition(&previous.conditions, &findings));
     status.conditions = merge(&previous.conditions, findings, Some(status.observed_generation), now);
-    AgentFleetPlan {
-        credentials: observed.credentials.change.clone(),
-        create: target.and_then(|target| missing_secret(fleet, &target, observed)),
-        status: serialized_difference(&previous, &status),
-        obsolete: obsolete(fleet, &status, observed.stored),
-        events,
-    }
+    let credentials = match observed.inputs.as_ref().map_err(Vec::as_slice) {
+        // Another failed write would keep this reason out of the status.
+        Err([(FleetReason::StorageFailed, _)]) => CredentialsSecretChange::Nothing,
+        Ok(_) | Err(_) => observed.credentials.change.clone(),
+    };
+    let obsolete = obsolete(fleet, &status, observed.stored);
+    AgentFleetPlan { credentials, create, status: StatusUpdate::between(&previous, &status, events), obsolete }
 }
 
 fn short(hash: &str) -> &str {
@@ -153,15 +136,6 @@ fn offer(status: &mut AgentFleetStatus, target: &str, now: Timestamp) {
     status.rollout = Some(RolloutStatus { phase, epoch, threshold, started_at: Some(Time(now)) });
 }
 
-/// Returns the Secret of the target revision if it does not exist, because the revision is new or a user has deleted
-/// its Secret.
-fn missing_secret(fleet: &AgentFleet, target: &str, observed: &ObservedFleetState<'_>) -> Option<Secret> {
-    let compiled = observed.inputs.as_ref().ok()?;
-    let name = secret_of(fleet, target);
-    let is_missing = observed.stored.iter().all(|stored| stored.name != name);
-    is_missing.then(|| compiled.revision.to_secret(fleet))
-}
-
 /// Returns the name of the Secret that contains a revision of this fleet. `hash` is the full hash or its short form.
 fn secret_of(fleet: &AgentFleet, hash: &str) -> String {
     revision_secret_name(fleet.metadata.uid.as_deref().unwrap_or_default(), short(hash))
@@ -169,14 +143,14 @@ fn secret_of(fleet: &AgentFleet, hash: &str) -> String {
 
 /// Returns the Secrets that the status does not name. If the status names no revision, returns none: a user may have
 /// cleared the status while the inputs are invalid, and the last valid revision must not be lost.
-fn obsolete(fleet: &AgentFleet, status: &AgentFleetStatus, stored: &[StoredSecret]) -> Vec<StoredSecret> {
+fn obsolete(fleet: &AgentFleet, status: &AgentFleetStatus, stored: &BTreeMap<String, String>) -> Vec<(String, String)> {
     if status.revisions.is_empty() {
         return Vec::new();
     }
     let recorded = status.revisions.iter().map(|record| &record.hash);
     let offered = status.current_revision.iter().chain(&status.update_revision);
     let named: BTreeSet<String> = recorded.chain(offered).map(|hash| secret_of(fleet, hash)).collect();
-    stored.iter().filter(|stored| !named.contains(&stored.name)).cloned().collect()
+    stored.clone().into_iter().filter(|(name, _)| !named.contains(name)).collect()
 }
 
 /// Returns all reasons for the fleet's conditions, most important first.

@@ -3,19 +3,18 @@ use std::{collections::BTreeMap, sync::Arc};
 use jiff::SignedDuration;
 use kube::ResourceExt;
 use proptest::prelude::*;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    api::{
-        agent_fleet::{AgentCounts, AgentFailure},
-        remote_config::RemoteConfig,
-    },
+    agent_status::agent_cache::AgentCache,
+    api::remote_config::RemoteConfig,
+    controllers::agent_fleet::fleet_counters::tests::{member, with},
     revisions::{
-        Inputs, ResolvedReferences,
-        compile::{ReferencedSettings, compile},
+        compile::{NamedInputs, compile},
+        references::ResolvedReferences,
         revision::SecretContent,
-        validation::finding::Warning,
+        validation::collector_config::Warning,
     },
 };
 
@@ -26,16 +25,9 @@ const LATER: Timestamp = Timestamp::constant(1_800_000_600, 0);
 fn offering(body: &str) -> CompilationResult {
     let spec = serde_json::from_value(json!({"files": [{"name": "x", "body": body}]})).expect("a spec");
     let remote_configs = BTreeMap::from([("base".to_owned(), Arc::new(RemoteConfig::new("base", spec)))]);
-    let entries = [serde_json::from_value(json!({"name": "base"})).expect("an entry")];
-    let bodies = ResolvedReferences::new();
-    let inputs = Inputs {
-        entries: &entries,
-        remote_configs: &remote_configs,
-        bodies: &bodies,
-        settings: ReferencedSettings::None,
-        secrets: SecretContent::Offered,
-    };
-    compile(&inputs).map_err(|_| Vec::new())
+    let spec = serde_json::from_value(json!({"selector": {}, "remoteConfigs": [{"name": "base"}]})).expect("a spec");
+    let named = NamedInputs { remote_configs, ..NamedInputs::default() };
+    compile(&spec, &named, &ResolvedReferences::new(), SecretContent::Offered)
 }
 
 fn faulty() -> CompilationResult {
@@ -45,9 +37,9 @@ fn faulty() -> CompilationResult {
 /// The part of the API server that stores one fleet.
 struct World {
     fleet: AgentFleet,
-    stored: Vec<StoredSecret>,
+    stored: BTreeMap<String, String>,
     credentials: CredentialsPlan,
-    counters: FleetCounters,
+    members: Vec<Arc<AgentSummary>>,
     reached_object_limit: Option<usize>,
     enrollment: Vec<(FleetReason, String)>,
     policy: Policy,
@@ -60,14 +52,17 @@ impl World {
         fleet.metadata.namespace = Some("telemetry".into());
         fleet.metadata.uid = Some("0c1d2e3f-0000-0000-0000-000000000000".into());
         fleet.metadata.generation = Some(1);
-        fleet.status = Some(serde_json::from_value(json!({"observedGeneration": -1})).expect("a status"));
+        // The fleet is not new, so it does not wait for agents to join.
+        let rollout = json!({"phase": "Completed", "epoch": 1, "threshold": "All"});
+        fleet.status =
+            Some(serde_json::from_value(json!({"observedGeneration": -1, "rollout": rollout})).expect("a status"));
         let policy =
             Policy { anonymous: ["telemetry".to_owned()].into_iter().collect(), secrets: SecretContent::Offered };
         Self {
             fleet,
-            stored: Vec::new(),
+            stored: BTreeMap::new(),
             credentials: CredentialsPlan::default(),
-            counters: FleetCounters::default(),
+            members: Vec::new(),
             reached_object_limit: None,
             enrollment: Vec::new(),
             policy,
@@ -79,7 +74,7 @@ impl World {
             inputs: result,
             credentials: &self.credentials,
             stored: &self.stored,
-            counters: Some(&self.counters),
+            members: &self.members,
             reached_object_limit: self.reached_object_limit,
             enrollment: &self.enrollment,
             policy: &self.policy,
@@ -88,43 +83,46 @@ impl World {
     }
 
     fn apply(&mut self, plan: AgentFleetPlan) {
-        let AgentFleetPlan { credentials: _, create, status, obsolete, events: _ } = plan;
+        let AgentFleetPlan { credentials: _, create, status, obsolete } = plan;
         if let Some(secret) = create {
-            self.stored.push(StoredSecret { name: secret.name_any(), version: String::new() });
+            self.stored.insert(secret.name_any(), String::new());
         }
         if let Some(status) = status {
             let mut merged = serde_json::to_value(&self.fleet.status).expect("JSON");
-            merge_patch(&mut merged, &status);
+            merge_patch(&mut merged, &status.patch);
             self.fleet.status = Some(serde_json::from_value(merged).expect("a status"));
         }
-        self.stored.retain(|stored| !obsolete.contains(stored));
+        self.stored.retain(|name, _| obsolete.iter().all(|(obsolete, _)| obsolete != name));
     }
 
     /// Plans and applies the plan. Returns the reasons of the events.
     fn reconcile(&mut self, result: &CompilationResult, now: Timestamp) -> Vec<&'static str> {
         let plan = self.plan(result, now);
-        let events = plan.events.iter().map(|event| event.reason).collect();
+        let events = plan.status.iter().flat_map(|update| &update.events).map(|event| event.reason).collect();
         self.apply(plan);
-        assert_eq!(self.plan(result, now + SignedDuration::from_secs(9)), AgentFleetPlan::default(), "once is enough");
+        assert_eq!(
+            self.plan(result, now + SignedDuration::from_secs(9)),
+            AgentFleetPlan::default(),
+            "the second plan is empty"
+        );
         events
     }
 
-    /// Sets the counters of a fleet with ten members, of which `failed` have failed and `awaited` have not answered
-    /// yet.
-    fn count(&mut self, failed: i64, awaited: usize) {
-        let failure = |number| AgentFailure {
-            agent: format!("0190-{number}"),
-            host: Some(format!("web-{number}")),
-            reason: "ConfigFailed".into(),
-            message: "no such exporter".into(),
-        };
-        self.counters = FleetCounters {
-            counts: AgentCounts { matched: 10, connected: 10, failed, ..AgentCounts::default() },
-            failures: (0..failed).map(failure).collect(),
-            can_answer: 10,
-            unanswered: awaited,
-            target: Some(RolloutTarget::from_fleet(&self.fleet)),
-        };
+    /// Gives the fleet ten members, of which `failed` have failed and `awaited` have not answered yet.
+    fn count(&mut self, failed: u32, awaited: u32) {
+        self.set_members(10, failed, awaited);
+    }
+
+    fn set_members(&mut self, total: u32, failed: u32, awaited: u32) {
+        let hash = self.status().update_revision.unwrap_or_default();
+        let members = (0..total).map(|number| {
+            let mut member = member(number);
+            member["status"]["revision"] = json!({"hash": hash, "fleetUID": self.fleet.uid(), "epoch": 2});
+            member["status"]["attributes"] = json!({"nonIdentifying": {"host.name": format!("web-{number}")}});
+            let reason = if number < failed { "ConfigFailed" } else { "Pending" };
+            if number < failed + awaited { with(member, 2, "False", reason) } else { member }
+        });
+        self.members = AgentCache::with_agents(members).all();
     }
 
     fn status(&self) -> AgentFleetStatus {
@@ -170,27 +168,23 @@ fn new_revision_is_stored_and_offered_to_all_agents() {
     let short = hash_of(&first)[..10].to_owned();
     assert_eq!((status.current_revision, status.update_revision), (Some(short.clone()), Some(short)));
     let rollout = status.rollout.expect("a rollout");
-    assert_eq!((rollout.phase, rollout.epoch, rollout.threshold.as_str()), (RolloutPhase::Completed, 1, "All"));
+    assert_eq!((rollout.phase, rollout.epoch, rollout.threshold.as_str()), (RolloutPhase::Completed, 2, "All"));
     assert_eq!(status.observed_generation, 1);
     assert_eq!(world.conditions(), ["Ready=True Completed"]);
     assert_eq!(world.reconcile(&offering("2"), LATER), ["RevisionCreated"]);
-    assert_eq!(world.status().rollout.map(|rollout| rollout.epoch), Some(2));
+    assert_eq!(world.status().rollout.map(|rollout| rollout.epoch), Some(3));
 }
 
 #[test]
 fn new_revision_resets_the_up_to_date_counter() {
     let mut world = World::new();
     world.reconcile(&offering("1"), NOON);
-    world.counters = FleetCounters {
-        counts: AgentCounts { matched: 20, connected: 20, up_to_date: 20, ..AgentCounts::default() },
-        target: Some(RolloutTarget::from_fleet(&world.fleet)),
-        ..FleetCounters::default()
-    };
+    world.set_members(20, 0, 0);
     world.reconcile(&offering("1"), NOON);
     assert_eq!(world.status().agents.map(|agents| agents.up_to_date), Some(20));
     world.reconcile(&offering("2"), LATER);
     let agents = world.status().agents.expect("counters");
-    assert_eq!((agents.matched, agents.up_to_date), (20, 0), "until they are counted anew");
+    assert_eq!((agents.matched, agents.up_to_date), (20, 0), "no member has the new revision");
 }
 
 const ROLLING_OUT: [&str; 2] = ["Ready=False RollingOut", "Reconciling=True RollingOut"];
@@ -201,7 +195,7 @@ fn fleet_becomes_ready_after_all_agents_answer_and_stays_ready() {
     let mut world = World::new();
     world.count(0, 0);
     assert_eq!(world.reconcile(&offering("1"), NOON), ["RevisionCreated"]);
-    assert_eq!(world.conditions(), ROLLING_OUT, "nobody can have answered yet");
+    assert_eq!(world.conditions(), ROLLING_OUT, "no member has answered yet");
     world.count(0, 1);
     assert_eq!(world.reconcile(&offering("1"), NOON), [""; 0]);
     assert_eq!(world.conditions(), ROLLING_OUT);
@@ -209,21 +203,22 @@ fn fleet_becomes_ready_after_all_agents_answer_and_stays_ready() {
     assert_eq!(world.reconcile(&offering("1"), NOON), ["Completed"]);
     assert_eq!(world.conditions(), ["Ready=True Completed"]);
     world.count(0, 5);
-    assert!(world.plan(&offering("1"), LATER).events.is_empty());
-    world.reconcile(&offering("1"), LATER);
-    assert_eq!(world.conditions(), ["Ready=True Completed"], "whoever joins or returns");
+    assert_eq!(world.reconcile(&offering("1"), LATER), [""; 0]);
+    assert_eq!(world.conditions(), ["Ready=True Completed"], "members that join later do not matter");
 }
 
 #[test]
 fn new_fleet_is_not_ready_while_agents_are_joining() {
     let mut world = World::new();
-    world.counters = FleetCounters::default().while_joining();
-    world.reconcile(&offering("1"), NOON);
-    assert_eq!(world.conditions(), ROLLING_OUT);
-    let is_joining =
-        |seconds| rollout::is_joining(world.fleet.status.as_ref(), NOON + SignedDuration::from_secs(seconds));
-    assert_eq!([4, 5].map(is_joining), [true, false]);
-    assert!(rollout::is_joining(None, NOON), "it has no revision yet");
+    world.fleet.status.as_mut().expect("a status").rollout = None;
+    for (seconds, expected, delay) in
+        [(0, &ROLLING_OUT[..], Some(5)), (4, &ROLLING_OUT, Some(1)), (5, &["Ready=True Completed"], None)]
+    {
+        let now = NOON + SignedDuration::from_secs(seconds);
+        world.apply(world.plan(&offering("1"), now));
+        assert_eq!(world.conditions(), expected, "{seconds}");
+        assert_eq!(rollout::time_to_deadline(&world.status(), now).map(|time| time.as_secs()), delay, "{seconds}");
+    }
 }
 
 #[test]
@@ -240,37 +235,21 @@ fn rollout_completes_after_10_minutes_without_answers() {
 }
 
 #[test]
-fn rollout_is_progressing_until_agents_are_counted() {
-    let world = World::new();
-    let result = offering("1");
-    let observed = ObservedFleetState {
-        inputs: &result,
-        credentials: &world.credentials,
-        stored: &[],
-        counters: None,
-        reached_object_limit: None,
-        enrollment: &world.enrollment,
-        policy: &world.policy,
-    };
-    let status = plan(&world.fleet, &observed, NOON).status.expect("a patch");
-    assert_eq!(status["rollout"]["phase"], "Progressing");
-}
-
-#[test]
 fn failed_agents_stall_the_fleet_and_publish_one_event() {
     let mut world = World::new();
     world.count(0, 10);
     world.reconcile(&offering("1"), NOON);
-    let mut told = BTreeSet::new();
+    let mut messages = BTreeSet::new();
     for (failed, awaited, events) in [(1, 9, &["AgentsFailed"][..]), (4, 6, &[]), (10, 0, &[])] {
         world.count(failed, awaited);
         assert_eq!(world.reconcile(&offering("1"), NOON), events, "{failed}");
         assert_eq!(world.conditions(), AGENTS_FAILED, "{failed}");
-        told.insert(world.status().conditions[0].message.clone());
+        messages.insert(world.status().conditions[0].message.clone());
     }
     let revision = hash_of(&offering("1"))[..10].to_owned();
-    let expected = format!("revision {revision} failed on agent web-0 (0190-0): no such exporter");
-    assert_eq!(told, BTreeSet::from([expected]), "the number of agents is not in it");
+    let expected =
+        format!("revision {revision} failed on agent web-0 (01900000-0000-7000-8000-000000000000): no such exporter");
+    assert_eq!(messages, BTreeSet::from([expected]), "the number of agents is not in it");
 
     assert_eq!(world.reconcile(&offering("2"), LATER), ["RevisionCreated"]);
     assert_eq!(world.conditions(), ROLLING_OUT, "another revision has not failed yet");
@@ -285,8 +264,7 @@ fn fleet_is_ready_with_up_to_two_percent_failed_agents() {
     {
         let mut world = World::new();
         world.reconcile(&offering("1"), NOON);
-        world.count(failed, 0);
-        world.counters.counts.matched = matched;
+        world.set_members(matched, failed, 0);
         world.reconcile(&offering("1"), NOON);
         let is_ready = world.conditions() == ["Ready=True Completed"];
         assert_eq!(is_ready, expected, "{failed} of {matched}");
@@ -297,11 +275,11 @@ fn fleet_is_ready_with_up_to_two_percent_failed_agents() {
 fn unchanged_content_updates_only_the_observed_generation() {
     let mut world = World::new();
     world.reconcile(&offering("1"), NOON);
-    assert!(world.plan(&offering("1"), LATER).is_empty());
+    assert_eq!(world.plan(&offering("1"), LATER), AgentFleetPlan::default());
     world.fleet.metadata.generation = Some(2);
     let plan = world.plan(&offering("1"), LATER);
-    assert_eq!((plan.create, plan.events.len()), (None, 0));
-    let patch = plan.status.expect("a patch");
+    let StatusUpdate { patch, events } = plan.status.expect("a patch");
+    assert_eq!((plan.create, events.len()), (None, 0));
     let fields: Vec<_> = patch.as_object().expect("an object").keys().collect();
     assert_eq!(fields, ["conditions", "observedGeneration"]);
 }
@@ -338,7 +316,7 @@ fn invalid_inputs_keep_the_last_valid_revision() {
     assert!(ready.message.starts_with("the file \"x\" twice; revision "), "{}", ready.message);
     assert_eq!(ready.observed_generation, Some(2));
     assert_eq!(world.reconcile(&offering("1"), LATER), ["Completed"]);
-    assert_eq!(world.status().rollout.map(|rollout| rollout.epoch), Some(1), "the agents were left in peace");
+    assert_eq!(world.status().rollout.map(|rollout| rollout.epoch), Some(2), "no new rollout");
 }
 
 #[test]
@@ -356,16 +334,20 @@ fn other_fleet_faults_set_ready_false_but_do_not_block_revisions() {
             &["Ready=False ConnectionSettingsNotReady", "Reconciling=True ConnectionSettingsNotReady"],
         ),
         (
-            "a CA vouches for nobody",
+            "an unusable CA",
             |world| world.enrollment = vec![(FleetReason::ClientCaNotUsable, "it does not exist".into())],
             &["Ready=False ClientCaNotUsable", "Reconciling=True ClientCaNotUsable"],
         ),
         (
-            "nobody signs",
+            "an unusable issuer",
             |world| world.enrollment = vec![(FleetReason::IssuerNotUsable, "cert-manager is not installed".into())],
             &["Ready=False IssuerNotUsable", "Reconciling=True IssuerNotUsable"],
         ),
-        ("open to nobody", |world| world.fleet.spec.enrollment.methods = Some(Vec::new()), &["Ready=True Completed"]),
+        (
+            "no enrollment method",
+            |world| world.fleet.spec.enrollment.methods = Some(Vec::new()),
+            &["Ready=True Completed"],
+        ),
     ] {
         let mut world = World::new();
         change(&mut world);
@@ -395,7 +377,7 @@ fn revision_history_respects_its_limit_and_keeps_the_current_revision() {
     }
     let hashes = |world: &World| world.status().revisions.into_iter().map(|it| it.hash).collect::<Vec<_>>();
     assert_eq!(hashes(&world), [hash_of(&offering("4")), hash_of(&offering("3")), hash_of(&offering("2"))]);
-    let stored: BTreeSet<_> = world.stored.iter().map(|stored| stored.name.clone()).collect();
+    let stored: BTreeSet<_> = world.stored.keys().cloned().collect();
     let expected: BTreeSet<_> = hashes(&world).iter().map(|hash| secret_of(&world.fleet, hash)).collect();
     assert_eq!(stored, expected);
     world.reconcile(&offering("2"), LATER);
@@ -422,7 +404,7 @@ fn current_revision_is_kept_without_its_history_record() {
     world.reconcile(&offering("1"), NOON);
     world.reconcile(&offering("2"), NOON);
     world.fleet.status.as_mut().expect("a status").revisions.remove(0);
-    assert_eq!(world.plan(&faulty(), LATER).obsolete, [], "it is offered still");
+    assert_eq!(world.plan(&faulty(), LATER).obsolete, [], "it is still offered");
 }
 
 #[test]
@@ -437,19 +419,19 @@ fn empty_fleet_status_does_not_delete_revisions() {
 fn fleet_reconcile_skips_fleets_being_deleted() {
     let mut world = World::new();
     world.fleet.metadata.deletion_timestamp = Some(Time(NOON));
-    assert!(world.plan(&offering("1"), NOON).is_empty());
+    assert_eq!(world.plan(&offering("1"), NOON), AgentFleetPlan::default());
 }
 
 proptest! {
     /// After any change, a single plan is enough, and the offered revision exists.
     #[test]
     fn fleet_plan_is_empty_after_it_was_applied(
-        steps in prop::collection::vec((0..4_u8, 0..3_i64, 0..3_i32, any::<bool>()), 1..12)
+        steps in prop::collection::vec((0..4_u8, 0..3_u32, 0..3_i32, any::<bool>()), 1..12)
     ) {
         let mut world = World::new();
         for (step, (body, matched, limit, is_full)) in steps.into_iter().enumerate() {
             let result = if body == 0 { faulty() } else { offering(&body.to_string()) };
-            world.counters.counts = AgentCounts { matched, ..AgentCounts::default() };
+            world.set_members(matched, 0, 0);
             world.fleet.spec.revision_history_limit = limit;
             world.reached_object_limit = is_full.then_some(12_000);
             let epoch = world.status().rollout.map_or(0, |rollout| rollout.epoch);
@@ -460,7 +442,7 @@ proptest! {
             prop_assert!(status.revisions.len() <= usize::try_from(limit).unwrap_or_default() + 1);
             for record in &status.revisions {
                 let name = secret_of(&world.fleet, &record.hash);
-                prop_assert!(world.stored.iter().any(|stored| stored.name == name));
+                prop_assert!(world.stored.contains_key(&name));
             }
             prop_assert_eq!(world.stored.len(), status.revisions.len());
         }

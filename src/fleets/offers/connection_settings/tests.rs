@@ -2,8 +2,8 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::revisions::{
-    SourceKind,
     credentials::{Credential, CredentialKind},
+    references::SourceKind,
 };
 
 fn secret(name: &str, key: &str) -> CredentialReference {

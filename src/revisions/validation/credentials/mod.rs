@@ -11,71 +11,29 @@ use bytes::Bytes;
 
 use self::pem::{check_ca_certificates, check_certificate, check_key_matches, is_self_signed, text};
 use crate::{
-    api::reasons::ConnectionSettingsReason,
+    api::reasons::ConnectionSettingsReason::{self, InvalidReference, ReferenceNotFound, ReferenceNotReadable},
     revisions::{
         connection_settings::{
             CA_CERTIFICATE_KEY, CERTIFICATE_KEY, CredentialReference, CredentialUse, FrozenConnectionSettings,
             PRIVATE_KEY_KEY,
         },
         credentials::{Credential, CredentialKind, Credentials},
+        references::{ResolvedReferences, UnresolvedReference, lookup},
     },
 };
 
 /// Maximum length of a header value in bytes. Literal values have the same limit.
 const MAX_HEADER_BYTES: usize = 8_192;
 
-/// Why a reference cannot be resolved.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub enum UnresolvedReference {
-    /// The object does not exist.
-    Object,
-    /// The object has no such key.
-    Key,
-    /// The object could not be read. Contains the API server's error message.
-    Unreadable(String),
-}
-
-/// The result of each reference. A reference that is not in the map is treated as [`UnresolvedReference::Object`].
-pub type ResolvedCredentials = BTreeMap<CredentialReference, Result<Credential, UnresolvedReference>>;
-
-/// What to store for a reference. Later variants take precedence.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub enum CredentialUpdate {
-    /// Store the current value, which is valid.
-    Store,
-    /// Keep the previous valid value, if there is one, because the current value is invalid or cannot be read.
-    KeepPrevious,
-    /// Remove the value, because its object or key does not exist. A user who deletes it expects that agents are no
-    /// longer offered it.
-    Remove,
-}
-
-/// The validation result for all values of some settings.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct CredentialValidation {
-    /// What to store for each reference.
-    pub actions: BTreeMap<CredentialReference, CredentialUpdate>,
-    /// The reasons and messages for the conditions of the `ConnectionSettings`, most important first.
-    pub faults: Vec<(ConnectionSettingsReason, String)>,
-}
+/// The reasons and messages for the conditions of ConnectionSettings, most important first.
+pub type CredentialFaults = Vec<CredentialFault>;
+type CredentialFault = (ConnectionSettingsReason, String);
 
 /// Validates every value that these settings refer to.
 #[must_use]
-pub fn validate(settings: &FrozenConnectionSettings, found: &ResolvedCredentials) -> CredentialValidation {
-    let mut validation = CredentialValidation::default();
-    for it in settings.credential_uses() {
-        let (update, fault) = match check(&it, found) {
-            Ok(()) => (CredentialUpdate::Store, None),
-            Err((update, reason, fault)) => (update, Some((reason, format!("{}: {fault}", field_name(&it))))),
-        };
-        for reference in it.references() {
-            let combined = validation.actions.entry(reference).or_insert(CredentialUpdate::Store);
-            *combined = update.max(*combined);
-        }
-        validation.faults.extend(fault);
-    }
-    validation.faults.dedup();
-    validation
+pub fn validate(settings: &FrozenConnectionSettings, found: &ResolvedReferences) -> CredentialFaults {
+    let fault = |it| check(&it, found).err().map(|(reason, fault)| (reason, format!("{}: {fault}", field_name(&it))));
+    settings.credential_uses().filter_map(fault).collect()
 }
 
 fn field_name(it: &CredentialUse<'_>) -> String {
@@ -86,9 +44,7 @@ fn field_name(it: &CredentialUse<'_>) -> String {
     }
 }
 
-type CredentialFault = (CredentialUpdate, ConnectionSettingsReason, String);
-
-fn check(it: &CredentialUse<'_>, found: &ResolvedCredentials) -> Result<(), CredentialFault> {
+fn check(it: &CredentialUse<'_>, found: &ResolvedReferences) -> Result<(), CredentialFault> {
     match it {
         CredentialUse::Header(_, reference) => valid(reference, found, check_header),
         CredentialUse::Authorities(reference) => valid(reference, found, check_ca_certificates),
@@ -96,7 +52,7 @@ fn check(it: &CredentialUse<'_>, found: &ResolvedCredentials) -> Result<(), Cred
     }
 }
 
-fn check_client_certificate(secret: &str, found: &ResolvedCredentials) -> Result<(), CredentialFault> {
+fn check_client_certificate(secret: &str, found: &ResolvedReferences) -> Result<(), CredentialFault> {
     let reference = |key| CredentialReference::secret(secret, key);
     let (key, authority) = (reference(PRIVATE_KEY_KEY), reference(CA_CERTIFICATE_KEY));
     let chain = valid(&reference(CERTIFICATE_KEY), found, check_certificate)?;
@@ -108,28 +64,14 @@ fn check_client_certificate(secret: &str, found: &ResolvedCredentials) -> Result
 /// Looks up a value and checks it.
 fn valid<T>(
     reference: &CredentialReference,
-    found: &ResolvedCredentials,
+    found: &ResolvedReferences,
     check: impl FnOnce(&[u8]) -> Result<T, String>,
 ) -> Result<T, CredentialFault> {
-    check(value(reference, found)?).map_err(|fault| {
-        (CredentialUpdate::KeepPrevious, ConnectionSettingsReason::InvalidReference, format!("{reference} {fault}"))
-    })
-}
-
-fn value<'a>(reference: &CredentialReference, found: &'a ResolvedCredentials) -> Result<&'a [u8], CredentialFault> {
-    let CredentialReference { kind, name, key } = reference;
-    let missing = |message| Err((CredentialUpdate::Remove, ConnectionSettingsReason::ReferenceNotFound, message));
-    match found.get(reference) {
-        Some(Ok(credential)) => Ok(&credential.value),
-        Some(Err(UnresolvedReference::Key)) => missing(format!("{kind} {name} has no key {key}")),
-        Some(Err(UnresolvedReference::Object)) | None => missing(format!("{kind} {name} does not exist")),
-        // The value may still exist, so keep the previous one.
-        Some(Err(UnresolvedReference::Unreadable(why))) => Err((
-            CredentialUpdate::KeepPrevious,
-            ConnectionSettingsReason::ReferenceNotReadable,
-            format!("{kind} {name} could not be read: {why}"),
-        )),
-    }
+    let credential = lookup(reference, found).map_err(|error| match error {
+        UnresolvedReference::Object | UnresolvedReference::Key => (ReferenceNotFound, error.describe(reference)),
+        UnresolvedReference::Unreadable(_) => (ReferenceNotReadable, error.describe(reference)),
+    })?;
+    check(&credential.value).map_err(|fault| (InvalidReference, format!("{reference} {fault}")))
 }
 
 fn check_header(value: &[u8]) -> Result<(), String> {
@@ -141,28 +83,26 @@ fn check_header(value: &[u8]) -> Result<(), String> {
 
 /// Returns the values to store for these settings. `previous` are the values that are stored now.
 ///
-/// An invalid value does not replace the previous valid one. A deleted value is removed. For a deleted enrollment
+/// An invalid or unreadable value does not replace the previous valid one. A deleted value is removed. For a deleted enrollment
 /// token, an empty entry remains that marks it as a token, so that the settings stay valid for agents with a
 /// certificate of their own.
 #[must_use]
 pub fn credentials_to_store<'a>(
     settings: impl IntoIterator<Item = &'a FrozenConnectionSettings>,
-    found: &ResolvedCredentials,
+    found: &ResolvedReferences,
     previous: Option<&Credentials>,
 ) -> BTreeMap<CredentialReference, Credential> {
-    let mut updates: BTreeMap<CredentialReference, CredentialUpdate> = BTreeMap::new();
-    for settings in settings {
-        for (reference, update) in validate(settings, found).actions {
-            let combined = updates.entry(reference).or_insert(update);
-            *combined = update.max(*combined);
-        }
+    let mut faults: BTreeMap<CredentialReference, Vec<ConnectionSettingsReason>> = BTreeMap::new();
+    for it in settings.into_iter().flat_map(FrozenConnectionSettings::credential_uses) {
+        let fault = check(&it, found).err().map(|(reason, _)| reason);
+        it.references().into_iter().for_each(|reference| faults.entry(reference).or_default().extend(fault));
     }
-    let kept = updates.into_iter().filter_map(|(reference, update)| {
+    let kept = faults.into_iter().filter_map(|(reference, faults)| {
         let stored = previous.and_then(|previous| previous.credential(&reference));
-        let credential = match update {
-            CredentialUpdate::Store => found.get(&reference).and_then(|found| found.as_ref().ok()).cloned(),
-            CredentialUpdate::KeepPrevious => stored.cloned(),
-            CredentialUpdate::Remove => stored
+        let credential = match &faults[..] {
+            [] => lookup(&reference, found).ok(),
+            faults if !faults.contains(&ReferenceNotFound) => stored.cloned(),
+            _ => stored
                 .filter(|stored| stored.kind == CredentialKind::EnrollmentToken)
                 .map(|stored| Credential { value: Bytes::new(), ..stored.clone() }),
         };

@@ -2,7 +2,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedKey, IsCa, Issuer, Key
 use serde_json::json;
 
 use super::*;
-use crate::revisions::frozen_settings::to_revision_settings;
+use crate::revisions::connection_settings::to_revision_settings;
 
 /// A certificate and its private key in PEM.
 struct Pair {
@@ -48,9 +48,9 @@ fn value(value: impl Into<Bytes>) -> Credential {
     Credential { kind: CredentialKind::Value, value: value.into() }
 }
 
-fn good() -> ResolvedCredentials {
+fn good() -> ResolvedReferences {
     let (pair, authority) = signed();
-    ResolvedCredentials::from([
+    ResolvedReferences::from([
         (reference("edge-token", "header"), Ok(value("Bearer canary-0123456789"))),
         (reference("client", "tls.crt"), Ok(value(pair.certificate))),
         (reference("client", "tls.key"), Ok(value(pair.key))),
@@ -60,22 +60,20 @@ fn good() -> ResolvedCredentials {
 }
 
 /// Returns valid values with one of them replaced.
-fn with(name: &str, key: &str, found: Result<Credential, UnresolvedReference>) -> ResolvedCredentials {
+fn with(name: &str, key: &str, found: Result<Credential, UnresolvedReference>) -> ResolvedReferences {
     let mut all = good();
     all.insert(reference(name, key), found);
     all
 }
 
-fn faults(found: &ResolvedCredentials) -> Vec<(ConnectionSettingsReason, String)> {
-    validate(&settings(), found).faults
+fn faults(found: &ResolvedReferences) -> Vec<(ConnectionSettingsReason, String)> {
+    validate(&settings(), found)
 }
 
 #[test]
 fn accepts_valid_credentials() {
-    let validation = validate(&settings(), &good());
-    assert_eq!(validation.faults, []);
-    assert_eq!(validation.actions.len(), 5);
-    assert!(validation.actions.values().all(|update| *update == CredentialUpdate::Store));
+    assert_eq!(faults(&good()), []);
+    assert_eq!(credentials_to_store([&settings()], &good(), None).len(), 5);
 }
 
 #[test]
@@ -136,8 +134,10 @@ fn invalid_credential_reports_the_cause_but_not_the_value() {
         let [(reason, message)] = &faults(&found)[..] else { panic!("{case}: {:?}", faults(&found)) };
         assert_eq!(*reason, ConnectionSettingsReason::InvalidReference, "{case}");
         assert!(message.contains(expected) && !message.contains("canary"), "{case}: {message}");
-        let validation = validate(&settings(), &found);
-        assert!(validation.actions.values().any(|update| *update == CredentialUpdate::KeepPrevious), "{case}");
+        let previous = good();
+        let stored = kept(&found, &previous);
+        assert_eq!(stored.len(), 5, "{case}");
+        assert!(stored.iter().any(|(reference, value)| found[reference].as_ref() != Ok(value)), "{case}");
     }
 }
 
@@ -155,8 +155,8 @@ fn a_self_signed_certificate_needs_no_ca() {
     assert!(!kept.contains_key(&reference("client", "ca.crt")) && kept.contains_key(&reference("client", "tls.key")));
 }
 
-fn kept(found: &ResolvedCredentials, former: &ResolvedCredentials) -> BTreeMap<CredentialReference, Credential> {
-    let values = former.iter().filter_map(|(reference, found)| Some((reference.clone(), found.clone().ok()?)));
+fn kept(found: &ResolvedReferences, previous: &ResolvedReferences) -> BTreeMap<CredentialReference, Credential> {
+    let values = previous.iter().filter_map(|(reference, found)| Some((reference.clone(), found.clone().ok()?)));
     credentials_to_store([&settings()], found, Some(&Credentials::new("uid", &values.collect())))
 }
 
@@ -170,7 +170,7 @@ fn keeps_the_last_valid_credential_until_it_is_deleted() {
     };
     for (case, found, expected) in [
         ("rotated", Ok(value("Bearer other")), Some("Bearer other")),
-        ("spoilt", Ok(value("Bearer\n")), Some("Bearer canary-0123456789")),
+        ("invalid", Ok(value("Bearer\n")), Some("Bearer canary-0123456789")),
         ("not readable", Err(UnresolvedReference::Unreadable("500".into())), Some("Bearer canary-0123456789")),
         ("without the key", Err(UnresolvedReference::Key), None),
         ("deleted", Err(UnresolvedReference::Object), None),
@@ -198,11 +198,11 @@ fn client_certificate_key_and_ca_change_together() {
 fn deleted_enrollment_token_is_kept_as_an_empty_token() {
     let token = |value: &'static str| Credential { kind: CredentialKind::EnrollmentToken, value: value.into() };
     let header = reference("edge-token", "header");
-    let former = with("edge-token", "header", Ok(token("Bearer token")));
+    let previous = with("edge-token", "header", Ok(token("Bearer token")));
     let gone = with("edge-token", "header", Err(UnresolvedReference::Object));
-    assert_eq!(kept(&gone, &former).get(&header), Some(&token("")));
+    assert_eq!(kept(&gone, &previous).get(&header), Some(&token("")));
     let still_gone = with("edge-token", "header", Ok(token("")));
     assert_eq!(kept(&gone, &still_gone).get(&header), Some(&token("")));
     let plain = with("edge-token", "header", Ok(value("Bearer other")));
-    assert_eq!(kept(&plain, &still_gone).get(&header), Some(&value("Bearer other")), "made anew, as something else");
+    assert_eq!(kept(&plain, &still_gone).get(&header), Some(&value("Bearer other")), "created again with another type");
 }

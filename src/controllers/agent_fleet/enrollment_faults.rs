@@ -3,41 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use super::leader::Leader;
 use crate::{
-    api::{agent_fleet::AgentFleet, enrollment::EnrollmentMethod, reasons::FleetReason},
-    controllers::agent_fleet::{offered_settings::offered_settings, plan::CompilationResult},
+    api::{agent_fleet::AgentFleet, enrollment::EnrollmentMethod},
     controllers::certificate_context::Findings,
     kubernetes::ObjectKey,
-    revisions::connection_settings::FrozenCertificate,
 };
-
-impl Leader {
-    /// Returns the problems that affect this fleet, as reasons for its conditions.
-    pub(super) fn enrollment_faults(
-        &self,
-        key: &ObjectKey,
-        fleet: &AgentFleet,
-        revision: &CompilationResult,
-    ) -> Vec<(FleetReason, String)> {
-        let target = revision.iter().filter_map(|compiled| compiled.settings.as_ref());
-        let mut settings = offered_settings(self.offered.get(key)).chain(target);
-        let needs_issuer = settings.any(|settings| settings.certificate == FrozenCertificate::Issued);
-        let issuer = issuer_fault(key, &self.findings.borrow()).filter(|_| needs_issuer);
-        let client_ca = client_ca_fault(key, fleet, &self.context.unusable_cas.borrow());
-        let client_ca = client_ca.map(|why| (FleetReason::ClientCaNotUsable, why));
-        client_ca.into_iter().chain(issuer.map(|why| (FleetReason::IssuerNotUsable, why))).collect()
-    }
-}
 
 /// Returns why the fleet's members cannot get certificates. A problem with the operator's CA affects all fleets,
 /// whichever issuer signs.
-fn issuer_fault(fleet: &ObjectKey, findings: &Findings) -> Option<String> {
+pub fn issuer_fault(fleet: &ObjectKey, findings: &Findings) -> Option<String> {
     findings.authority.as_ref().or_else(|| findings.fleets.get(fleet)).cloned()
 }
 
 /// Returns a message about the first unusable Secret in the fleet's `enrollment.clientCAs`.
-fn client_ca_fault(key: &ObjectKey, fleet: &AgentFleet, unusable: &BTreeMap<ObjectKey, String>) -> Option<String> {
+pub fn client_ca_fault(key: &ObjectKey, fleet: &AgentFleet, unusable: &BTreeMap<ObjectKey, String>) -> Option<String> {
     let enrollment = &fleet.spec.enrollment;
     if !enrollment.methods().contains(&EnrollmentMethod::ClientCertificate) {
         return None;
@@ -71,18 +50,18 @@ mod tests {
             ("not used", &both[..1], unusable("telemetry", "partner"), None),
             ("all are usable", &both[..], BTreeMap::new(), None),
         ] {
-            let told = client_ca_fault(&ObjectKey::new("telemetry", "edge"), &fleet(methods), &unusable);
-            assert_eq!(told.is_some(), expected.is_some(), "{case}");
-            assert!(told.unwrap_or_default().starts_with(expected.unwrap_or_default()), "{case}");
+            let message = client_ca_fault(&ObjectKey::new("telemetry", "edge"), &fleet(methods), &unusable);
+            assert_eq!(message.is_some(), expected.is_some(), "{case}");
+            assert!(message.unwrap_or_default().starts_with(expected.unwrap_or_default()), "{case}");
         }
     }
 
     #[test]
     fn unusable_operator_ca_is_reported_on_every_fleet() {
         let edge = ObjectKey::new("telemetry", "edge");
-        let fleets = BTreeMap::from([(edge.clone(), "cert-manager is away".to_owned())]);
+        let fleets = BTreeMap::from([(edge.clone(), "cert-manager is missing".to_owned())]);
         let of_fleet = Findings { authority: None, fleets };
-        assert_eq!(issuer_fault(&edge, &of_fleet).as_deref(), Some("cert-manager is away"));
+        assert_eq!(issuer_fault(&edge, &of_fleet).as_deref(), Some("cert-manager is missing"));
         assert_eq!(issuer_fault(&ObjectKey::new("bank", "edge"), &of_fleet), None);
         let of_all = Findings { authority: Some("no CA".into()), ..of_fleet };
         assert_eq!(issuer_fault(&ObjectKey::new("bank", "edge"), &of_all).as_deref(), Some("no CA"));

@@ -1,3 +1,8 @@
+use std::sync::Arc;
+
+use serde_json::json;
+
+use super::*;
 use crate::{
     api::{
         agent::AgentSpec,
@@ -11,8 +16,6 @@ use crate::{
     },
     revisions::revision::SecretContent,
 };
-
-use super::*;
 
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
 
@@ -113,7 +116,7 @@ fn leader_sets_observed_generation_of_disconnected_agents() {
 }
 
 /// Returns the fleet and the conditions in the new status, or `None` if the leader writes no status.
-fn said(previous: &AgentStatus, gone: &[&str], fleets: &[(&str, &str)]) -> Option<(Option<String>, Vec<String>)> {
+fn planned(previous: &AgentStatus, gone: &[&str], fleets: &[(&str, &str)]) -> Option<(Option<String>, Vec<String>)> {
     let gone = gone.iter().filter_map(|identity| HolderIdentity::parse(identity)).collect();
     let after = after(&agent(previous, None), &gone, &catalog(fleets))?;
     let shown = after.conditions.iter().filter(|it| ["Matched", "Connected"].contains(&it.type_.as_str()));
@@ -125,7 +128,7 @@ fn leader_writes_status_only_for_agents_without_a_live_replica() {
     let here = [("telemetry", "edge")];
     let gone = ["replica-0_1111111111"];
     for (case, previous, gone, fleets, expected) in [
-        ("its replica lives", status("True", Some("edge")), &[][..], &here[..], None),
+        ("its replica is alive", status("True", Some("edge")), &[][..], &here[..], None),
         ("a later run's", status("True", Some("edge")), &["replica-0_2222222222"][..], &here[..], None),
         (
             "its replica is gone",
@@ -179,7 +182,7 @@ fn leader_writes_status_only_for_agents_without_a_live_replica() {
     ] {
         let expected =
             expected.map(|(fleet, conditions)| (fleet.map(str::to_owned), conditions.map(str::to_owned).to_vec()));
-        assert_eq!(said(&previous, gone, fleets), expected, "{case}");
+        assert_eq!(planned(&previous, gone, fleets), expected, "{case}");
     }
 }
 

@@ -1,0 +1,84 @@
+//! The data that the controllers share.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use arc_swap::ArcSwap;
+use kube::Client;
+use tokio::sync::watch;
+
+use super::{
+    agent_fleet::fleet_counters::{FleetMembers, group_by_fleet},
+    certificate_context::CertificateContext,
+    inputs::{sources::Sources, watches::InputWatches},
+    metrics::ControllerMetrics,
+    remote_config::plan::ExaminedRemoteConfig,
+    runtime::ReconciledObjects,
+};
+use crate::{
+    agent_status::agent_cache::AgentCache,
+    api::{agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig},
+    effective_configs,
+    fleets::{CatalogHandle, Policy},
+    kubernetes::{ApiRequests, ObjectKey, Scope, WatchClient, events::Publisher},
+    revisions::{compile::CompilationResult, validation::credentials::CredentialFaults},
+};
+
+/// What the controllers need from the rest of the process.
+pub struct Context {
+    /// The client for requests. It does not retry on its own.
+    pub client: Client,
+    /// The client for watches.
+    pub watch_client: WatchClient,
+    /// The namespaces that the operator serves.
+    pub scope: Scope,
+    /// The operator's namespace, which contains the Leases.
+    pub namespace: String,
+    /// Publishes events as this replica.
+    pub publisher: Publisher,
+    /// What the command-line flags permit.
+    pub policy: Policy,
+    /// The cache of all Agent objects.
+    pub agents: AgentCache,
+    /// The maximum number of Agent objects.
+    pub max_agents: usize,
+    /// The same snapshot of all fleets that the bridge uses, to match disconnected agents.
+    pub catalog: Arc<CatalogHandle>,
+    /// The Secrets that contain effective configurations.
+    pub effective_configs: effective_configs::Store,
+    /// Sends requests. The controllers and the bridge of this replica share the write budget.
+    pub requests: ApiRequests,
+    /// The context of the certificate controllers.
+    pub certificates: CertificateContext,
+    /// The Secrets in `enrollment.clientCAs` that are unusable, each with the reason.
+    pub unusable_cas: watch::Receiver<BTreeMap<ObjectKey, String>>,
+    /// The metrics of the other controllers.
+    pub metrics: ControllerMetrics,
+}
+
+/// What only the leader knows. Each new leader lists and computes all of it again.
+pub struct LeaderContext {
+    pub replica: Arc<Context>,
+    pub fleets: ReconciledObjects<AgentFleet, CompilationResult>,
+    pub remote_configs: ReconciledObjects<RemoteConfig, ExaminedRemoteConfig>,
+    pub connection_settings: ReconciledObjects<ConnectionSettings, CredentialFaults>,
+    pub sources: Arc<Sources>,
+    /// The members of each fleet, at most one second old.
+    pub members: ArcSwap<FleetMembers>,
+}
+
+impl LeaderContext {
+    /// Starts the watches, and waits until all objects are listed. Before that, a missing object may still exist.
+    pub async fn load(replica: Arc<Context>, watches: &mut InputWatches) -> Self {
+        replica.agents.synced().await;
+        // This cannot fail, because the catalog owns the sender.
+        let _ = replica.catalog.synced().wait_for(|synced| *synced).await;
+        Self {
+            fleets: ReconciledObjects::watch(watches, &replica.metrics).await,
+            remote_configs: ReconciledObjects::watch(watches, &replica.metrics).await,
+            connection_settings: ReconciledObjects::watch(watches, &replica.metrics).await,
+            sources: Arc::new(Sources::watch(watches, replica.client.clone(), replica.requests.clone()).await),
+            members: ArcSwap::from_pointee(group_by_fleet(replica.agents.all())),
+            replica,
+        }
+    }
+}

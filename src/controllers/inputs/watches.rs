@@ -1,0 +1,107 @@
+//! Watches the inputs, and tells the controllers which object has changed.
+
+use std::{fmt::Debug, future::ready};
+
+use futures::StreamExt as _;
+use k8s_openapi::NamespaceResourceScope;
+use kube::{
+    Resource, ResourceExt as _,
+    core::DeserializeGuard,
+    runtime::{
+        reflector::{self, ObjectRef, Store},
+        watcher::Event,
+    },
+};
+use serde::de::DeserializeOwned;
+use tokio::{sync::broadcast, task::JoinSet};
+
+use crate::kubernetes::{ObjectCache, ObjectChange, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config};
+
+/// The number of changes that a controller may fall behind. It finds older changes with its next resync.
+const CHANGE_CAPACITY: usize = 4_096;
+
+/// A namespaced kind that the leader can watch.
+pub trait WatchedKind:
+    Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+impl<K: Clone + Debug + DeserializeOwned + Send + Sync + 'static> WatchedKind for K where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+{
+}
+
+/// The kind, namespace and name of an object.
+pub type InputKey = (String, ObjectKey);
+
+/// Returns the key of an object in kube's stores.
+pub fn object_ref<K: WatchedKind>(key: &ObjectKey) -> ObjectRef<K> {
+    ObjectRef::new(&key.name).within(&key.namespace)
+}
+
+/// The watches of the leader. They stop when this value is dropped.
+pub struct InputWatches {
+    client: WatchClient,
+    pub scope: Scope,
+    /// Receives each created, changed or deleted object, after its cache was updated.
+    pub changes: broadcast::Sender<InputKey>,
+    pub tasks: JoinSet<()>,
+}
+
+impl InputWatches {
+    pub fn new(client: WatchClient, scope: Scope) -> Self {
+        Self { client, scope, changes: broadcast::Sender::new(CHANGE_CAPACITY), tasks: JoinSet::new() }
+    }
+
+    /// Starts to watch a kind, and waits until it is listed. `apply` updates a cache. It returns the changes, and
+    /// whether the cache is complete.
+    pub async fn start<K: WatchedKind, T>(
+        &mut self,
+        mut apply: impl FnMut(&WatchNamespace, Event<K>) -> (Vec<ObjectChange<T>>, bool) + Send + 'static,
+    ) {
+        let sender = self.changes.clone();
+        let mut is_complete = self.client.watch_scope(&self.scope, &watch_config()).map(move |(part, event)| {
+            let (changes, is_complete) = apply(&part, event);
+            for change in changes {
+                // An error means that no controller runs yet.
+                let _ = sender.send((K::kind(&()).into(), change.key));
+            }
+            is_complete
+        });
+        while is_complete.next().await == Some(false) {}
+        self.tasks.spawn(is_complete.for_each(|_| ready(())));
+    }
+
+    /// Returns a store with all objects of a kind. kube's `reflector` cannot fill it: the list of one namespace would
+    /// remove the objects of the other namespaces, and those that this version cannot decode.
+    pub async fn reflect<K: WatchedKind>(&mut self) -> Store<K> {
+        let (store, mut writer) = reflector::store::<K>();
+        writer.apply_watcher_event(&Event::InitDone);
+        let mut known = ObjectCache::new(self.scope.parts());
+        let apply = move |part: &WatchNamespace, event| {
+            let insert = |object| decode(object).map(|object| writer.apply_watcher_event(&Event::Apply(object)));
+            let changes = known.apply(part, event, insert);
+            for deleted in changes.iter().filter(|change| known.get(&change.key).is_none()) {
+                if let Some(object) = writer.as_reader().get(&object_ref(&deleted.key)) {
+                    writer.apply_watcher_event(&Event::Delete(K::clone(&object)));
+                }
+            }
+            (changes, known.is_complete())
+        };
+        self.start(apply).await;
+        store
+    }
+}
+
+/// Returns `None` for an object that this version cannot decode; a newer version may have written it. Removes the
+/// metadata that is as large as the object itself.
+fn decode<K: WatchedKind>(object: DeserializeGuard<K>) -> Option<K> {
+    let ObjectKey { namespace, name } = ObjectKey::of(&object);
+    let Ok(mut object) = object.0 else {
+        tracing::warn!(namespace, name, "cannot decode {}; keeping the last valid version", K::kind(&()));
+        return None;
+    };
+    object.meta_mut().managed_fields = None;
+    object.annotations_mut().remove("kubectl.kubernetes.io/last-applied-configuration");
+    Some(object)
+}

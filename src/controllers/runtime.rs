@@ -1,0 +1,214 @@
+//! Runs kube's `Controller` for one kind, and remembers what it needs between two reconciles of an object.
+
+use std::{collections::BTreeMap, future::ready, panic::resume_unwind, sync::Arc, time::Duration};
+
+use futures::{Stream, StreamExt as _, stream};
+use kube::{
+    Resource as _, ResourceExt as _,
+    runtime::{
+        Controller,
+        controller::{self, Action},
+        reflector::{ObjectRef, Store},
+    },
+};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::{sync::broadcast, task::spawn_blocking, time::Instant};
+use tokio_stream::wrappers::BroadcastStream;
+
+use super::{
+    inputs::{
+        InputSnapshot, InputVersions,
+        debounce::Debounce,
+        watches::{InputKey, InputWatches, WatchedKind, object_ref},
+    },
+    metrics::ControllerMetrics,
+};
+use crate::{
+    api::agent_fleet::AgentFleet,
+    kubernetes::{ObjectKey, RequestError},
+    revisions::{
+        compile::FleetInput,
+        references::{ResolvedReferences, UnresolvedReference},
+    },
+};
+
+/// Interval between reconciles of an unchanged object. No event reports a granted permission, or that an agent has
+/// been disconnected for a minute. Such a reconcile normally compiles nothing and sends no request.
+pub const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent reconciles of one kind. After a start, all objects are due at once. With more requests,
+/// the API server would also refuse those for the status of agents.
+pub const CONCURRENCY: u16 = 5;
+/// Minimum time between two writes for an object. By then, the watch has normally shown the first one.
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// The retry delay starts at [`WRITE_INTERVAL`], and doubles up to this limit.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Why a reconcile has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ReconcileError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// The operator cannot store a Secret until a user removes the cause. Contains the name and the cause.
+    #[error("cannot store Secret {0}: {1}")]
+    NotStored(String, String),
+}
+
+/// When to reconcile an object again, or why its reconcile has failed.
+pub type ReconcileResult = Result<Action, ReconcileError>;
+
+/// All objects of the kind `K`. `R` is the result that a reconcile computes from the inputs of an object.
+pub struct ReconciledObjects<K: WatchedKind, R> {
+    pub store: Store<K>,
+    states: Arc<Mutex<BTreeMap<ObjectKey, ReconcileState<R>>>>,
+    changes: broadcast::Sender<InputKey>,
+    metrics: ControllerMetrics,
+}
+
+struct ReconcileState<R> {
+    inputs: Option<InputSnapshot>,
+    /// The result of the inputs, and when it expires.
+    result: Option<(Arc<R>, Option<Instant>)>,
+    /// The last result that the status shows, after the `resourceVersion` with that status and the inputs.
+    reported: Option<(Option<String>, InputVersions, Arc<R>)>,
+    debounce: Debounce,
+    next_write: Option<Instant>,
+    retry_delay: Duration,
+}
+
+impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
+    /// Starts the watch, and waits until the objects are listed.
+    pub async fn watch(watches: &mut InputWatches, metrics: &ControllerMetrics) -> Self {
+        let store = watches.reflect().await;
+        Self { store, states: Arc::default(), changes: watches.changes.clone(), metrics: metrics.clone() }
+    }
+
+    /// Runs the controller. It reconciles an object at the start, when the object or a tracked input changes, and when
+    /// `triggers` names it.
+    pub async fn run<C, F: Future<Output = ReconcileResult> + Send + 'static>(
+        &self,
+        triggers: impl Stream<Item = Vec<ObjectKey>> + Send + 'static,
+        reconcile: fn(Arc<K>, Arc<C>) -> F,
+        context: &Arc<C>,
+    ) {
+        let states = Arc::clone(&self.states);
+        let affected = self.changes().map(move |changed| {
+            let (states, tracks) = (states.lock(), |inputs: &&InputSnapshot| inputs.tracked.contains_key(&changed));
+            let readers = states.values().filter_map(|state| state.inputs.as_ref()).filter(tracks);
+            let itself = (changed.0 == K::kind(&())).then_some(&changed.1);
+            readers.map(|inputs| &inputs.object).chain(itself).cloned().collect()
+        });
+        let mut results = Box::pin(
+            Controller::for_stream(stream::pending(), self.store.clone())
+                .with_config(controller::Config::default().concurrency(CONCURRENCY))
+                .reconcile_all_on(stream::once(ready(())))
+                .reconcile_on(stream::select(affected, triggers).flat_map(stream::iter).map(|key| object_ref(&key)))
+                .run(reconcile, |object, error, _| self.retry(&ObjectKey::of(&*object), error), Arc::clone(context)),
+        );
+        while let Some(result) = results.next().await {
+            if let Err(controller::Error::ObjectNotFound(deleted)) = result {
+                let ObjectRef { namespace, name, .. } = *deleted;
+                self.states.lock().remove(&ObjectKey::new(namespace.unwrap_or_default(), name));
+            }
+        }
+    }
+
+    fn changes(&self) -> impl Stream<Item = InputKey> + use<K, R> {
+        BroadcastStream::new(self.changes.subscribe()).flat_map(stream::iter)
+    }
+
+    fn retry(&self, object: &ObjectKey, error: &ReconcileError) -> Action {
+        if matches!(error, ReconcileError::Request(error) if error.is_outdated()) {
+            return Action::requeue(WRITE_INTERVAL);
+        }
+        tracing::warn!(kind = %K::kind(&()), %object, %error, "reconcile failed; retrying");
+        let mut state = self.state(object);
+        state.retry_delay = (state.retry_delay * 2).clamp(WRITE_INTERVAL, MAX_RETRY_DELAY);
+        Action::requeue(state.retry_delay)
+    }
+
+    /// Records the inputs of a reconcile. Returns how long it must wait, because they have just changed or because the
+    /// object was just written.
+    pub fn debounce(&self, inputs: &InputSnapshot) -> Option<Duration> {
+        let (mut state, now) = (self.state(&inputs.object), Instant::now());
+        if state.inputs.replace(inputs.clone()).is_none_or(|previous| previous.versions != inputs.versions) {
+            state.debounce.record_change(now);
+            state.result = None;
+        }
+        state.debounce.deadline().max(state.next_write).filter(|time| *time > now).map(|time| time - now)
+    }
+
+    /// Returns the result of the inputs. If they have changed, resolves their references and calls `compute` on another
+    /// thread, because a large configuration takes seconds.
+    pub async fn compute(
+        &self,
+        inputs: &InputSnapshot,
+        compute: impl FnOnce(&ResolvedReferences) -> R + Send + 'static,
+    ) -> Result<Arc<R>, RequestError> {
+        let cached = self.state(&inputs.object).result.clone();
+        if let Some((result, _)) = cached.filter(|(_, expiry)| expiry.is_none_or(|time| Instant::now() < time)) {
+            return Ok(result);
+        }
+        self.state(&inputs.object).debounce = Debounce::default();
+        let references = inputs.resolve(&inputs.references).await?;
+        let is_unreadable = references.values().any(|value| matches!(value, Err(UnresolvedReference::Unreadable(_))));
+        let result = spawn_blocking(move || compute(&references)).await;
+        let result = Arc::new(result.unwrap_or_else(|panic| resume_unwind(Box::new(panic))));
+        self.set_result(&inputs.object, Arc::clone(&result), is_unreadable.then_some(RESYNC_INTERVAL));
+        Ok(result)
+    }
+
+    /// Stores the result of an object until an input changes or `lifetime` has passed.
+    pub fn set_result(&self, object: &ObjectKey, result: Arc<R>, lifetime: Option<Duration>) {
+        self.state(object).result = Some((result, lifetime.map(|lifetime| Instant::now() + lifetime)));
+    }
+
+    /// Records the outcome of the writes for an object, and delays its next reconcile.
+    pub fn finish_write(&self, object: &K, result: Result<(), ReconcileError>) -> ReconcileResult {
+        let outcome = match &result {
+            Ok(()) => "Applied",
+            Err(ReconcileError::Request(error)) if error.is_outdated() => "Outdated",
+            Err(_) => "Failed",
+        };
+        self.metrics.plans.get_or_create(&[("kind", K::kind(&()).into()), ("outcome", outcome.into())]).inc();
+        let mut state = self.state(&ObjectKey::of(object));
+        state.next_write = Some(Instant::now() + WRITE_INTERVAL);
+        result?;
+        state.retry_delay = Duration::ZERO;
+        Ok(Action::requeue(WRITE_INTERVAL))
+    }
+
+    fn state(&self, object: &ObjectKey) -> MappedMutexGuard<'_, ReconcileState<R>> {
+        let (debounce, retry_delay) = (Debounce::default(), Duration::ZERO);
+        let new =
+            ReconcileState { inputs: None, result: None, reported: None, debounce, next_write: None, retry_delay };
+        MutexGuard::map(self.states.lock(), |states| states.entry(object.clone()).or_insert(new))
+    }
+}
+
+impl<R: Send + Sync + 'static> ReconciledObjects<AgentFleet, R> {
+    /// Returns the objects of a kind that a fleet names, whenever the fleet changes.
+    pub fn named_objects<K: FleetInput>(&self) -> impl Stream<Item = Vec<ObjectKey>> + use<K, R> {
+        let store = self.store.clone();
+        self.changes().map(move |(kind, key)| {
+            let fleet = store.get(&object_ref(&key)).filter(|_| kind == AgentFleet::kind(&()));
+            let names = fleet.iter().flat_map(|fleet| K::named_by(&fleet.spec));
+            names.map(|name| ObjectKey::new(&key.namespace, name)).collect()
+        })
+    }
+
+    /// Records that the status in this version of a fleet shows the current result.
+    pub fn mark_reported(&self, fleet: &AgentFleet) {
+        let mut state = self.state(&ObjectKey::of(fleet));
+        let current = state.inputs.as_ref().zip(state.result.clone());
+        state.reported =
+            current.map(|(inputs, (result, _))| (fleet.resource_version(), inputs.versions.clone(), result));
+    }
+
+    /// Returns the result that the status of a fleet shows, if the result is based on these versions of its inputs.
+    pub fn reported(&self, fleet: &AgentFleet, inputs: &InputVersions) -> Option<Arc<R>> {
+        let states = self.states.lock();
+        let (version, used, result) = states.get(&ObjectKey::of(fleet))?.reported.as_ref()?;
+        let is_current = inputs.iter().all(|(input, version)| used.get(input) == Some(version));
+        (is_current && *version == fleet.resource_version()).then(|| Arc::clone(result))
+    }
+}
