@@ -223,8 +223,8 @@ mod tests {
     #[test]
     fn a_message_quotes_the_first_warning_and_counts_the_others() {
         for (message, warnings, expected) in [
-            ("well", &[][..], "well"),
-            ("well", &["a"], "well; warning: a"),
+            ("ready", &[][..], "ready"),
+            ("ready", &["a"], "ready; warning: a"),
             ("", &["a", "b", "c"], "warning: a (2 more in status.warnings)"),
         ] {
             let warnings: Vec<String> = warnings.iter().map(|warning| (*warning).to_owned()).collect();

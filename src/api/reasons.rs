@@ -388,8 +388,8 @@ mod tests {
     fn every_reason_that_prevents_readiness_has_a_remedy() {
         let fleet = FleetReason::ALL.iter().map(|reason| (reason.readiness(), reason.declaration()));
         let remote_config = RemoteConfigReason::ALL.iter().map(|reason| (reason.readiness(), reason.declaration()));
-        for (standing, declaration) in fleet.chain(remote_config) {
-            assert_eq!(declaration.remedy.is_empty(), standing == ResourceReadiness::Ready, "{}", declaration.name);
+        for (readiness, declaration) in fleet.chain(remote_config) {
+            assert_eq!(declaration.remedy.is_empty(), readiness == ResourceReadiness::Ready, "{}", declaration.name);
         }
     }
 
@@ -402,7 +402,7 @@ mod tests {
         use FleetReason::{Completed, FileNameClash, ObjectLimitReached, RemoteConfigNotFound};
         for (case, reasons, expected) in [
             ("nothing known", vec![], vec![]),
-            ("all well", vec![Completed], vec![("Ready", "True", "Completed")]),
+            ("no fault", vec![Completed], vec![("Ready", "True", "Completed")]),
             (
                 "the author must act",
                 vec![FileNameClash],
@@ -413,7 +413,7 @@ mod tests {
                 vec![Completed, RemoteConfigNotFound],
                 vec![("Ready", "False", "RemoteConfigNotFound"), ("Reconciling", "True", "RemoteConfigNotFound")],
             ),
-            ("somebody else must act", vec![ObjectLimitReached], vec![("Ready", "False", "ObjectLimitReached")]),
+            ("an admin must act", vec![ObjectLimitReached], vec![("Ready", "False", "ObjectLimitReached")]),
             (
                 "both",
                 vec![FileNameClash, RemoteConfigNotFound],
@@ -436,7 +436,7 @@ mod tests {
             ReportedUnhealthy, SessionOpen, Unsupported,
         };
         for (case, reasons, verdict, reason) in [
-            ("all well", vec![FleetSelects, SessionOpen, Applied], ConditionStatus::True, "AsDesired"),
+            ("no fault", vec![FleetSelects, SessionOpen, Applied], ConditionStatus::True, "AsDesired"),
             (
                 "cannot tell its health",
                 vec![SessionOpen, HealthUnsupported, Applied],

@@ -68,7 +68,7 @@ struct ReconcileState<R> {
     inputs: Option<InputSnapshot>,
     /// The result of the inputs, and when it expires.
     result: Option<(Arc<R>, Option<Instant>)>,
-    /// The last result that the status shows, after the `resourceVersion` with that status and the inputs.
+    /// The `resourceVersion` with the last complete status, and the inputs and the result that this status shows.
     reported: Option<(Option<String>, InputVersions, Arc<R>)>,
     debounce: Debounce,
     next_write: Option<Instant>,

@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn only_buckets_below_the_threshold_get_the_update() {
         for (case, bucket, threshold, expected) in [
-            ("nobody", 0, Threshold::Below(0), false),
+            ("no agent", 0, Threshold::Below(0), false),
             ("just below", 41, Threshold::Below(42), true),
             ("exactly at the threshold", 42, Threshold::Below(42), false),
             ("the last bucket", u64::MAX, Threshold::Below(u64::MAX), false),

@@ -19,7 +19,7 @@ use super::describe;
 /// Maximum length of a note in bytes. The API server refuses notes of more than 1,024 bytes.
 const NOTE_LIMIT: usize = 1_000;
 
-/// Timeout for publishing one event. The client has no timeout of its own, and the caller waits.
+/// Timeout for publishing one event. The client has no timeout, and the caller waits.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The component that reports the events.

@@ -258,7 +258,7 @@ mod tests {
             ("backend", collector("backend.yaml", "exporters: {otlp: }")),
         ]);
         let warned = |entries| {
-            let compiled = namespace.compile(entries).expect("the revision is made all the same");
+            let compiled = namespace.compile(entries).expect("a warning does not prevent the revision");
             compiled.warnings.into_iter().map(|warning| warning.remote_config).collect::<Vec<_>>()
         };
         assert_eq!(warned(json!([{"name": "pipelines"}])), ["pipelines"]);

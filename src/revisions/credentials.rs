@@ -4,7 +4,7 @@
 //!
 //! The keys of the Secret are digests of the references, because references can be too long for a key and too similar
 //! to shorten. An annotation maps the keys to readable references. Keys of current and previous enrollment tokens begin
-//! with `token-`. Agents with a certificate of their own are not offered these tokens, even after the token's source
+//! with `token-`. Agents with an issued certificate are not offered these tokens, even after the token's source
 //! was deleted.
 
 use std::{

@@ -10,7 +10,7 @@ use std::{
     fmt,
 };
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::{
     revision::{ContentOrigin, Revision},
@@ -79,32 +79,40 @@ pub fn replace_values(
             None
         }
         Value::Object(entries) => {
-            // Treat `{name: Authorization, value: …}` like `{Authorization: …}`.
-            let names = ["name", "key"].iter().filter_map(|key| entries.get(*key)?.as_str());
-            let names_secret = names.into_iter().any(is_secret_key);
-            // Settings in a list can represent headers: `{action: insert, key: X-Scope-OrgID, value: …}`.
-            let is_setting = entries.contains_key("action") || entries.contains_key("value");
-            for (key, value) in entries {
-                if let ("api", Some(secret)) = (key.as_str(), value.get_mut("key")) {
-                    replace_values(secret, Sensitivity::Secret, inspect);
-                }
-                let is_secret = is_secret_key(key) || (names_secret && key == "value");
-                let is_component_list = COMPONENT_LISTS.contains(&key.as_str()) && value.is_array();
-                let sensitivity = match sensitivity {
-                    Sensitivity::Secret if is_setting && ["action", "key", "name"].contains(&key.as_str()) => {
-                        Sensitivity::ComponentName
-                    }
-                    Sensitivity::Unknown if is_secret => Sensitivity::Secret,
-                    Sensitivity::Unknown if is_component_list => Sensitivity::ComponentName,
-                    Sensitivity::Unknown | Sensitivity::Secret | Sensitivity::ComponentName => sensitivity,
-                };
-                replace_values(value, sensitivity, inspect);
-            }
+            replace_entries(entries, sensitivity, inspect);
             None
         }
     };
     if let Some(replacement) = replacement {
         *document = Value::String(replacement);
+    }
+}
+
+fn replace_entries(
+    entries: &mut Map<String, Value>,
+    sensitivity: Sensitivity,
+    inspect: &mut impl FnMut(&str, Sensitivity) -> Option<String>,
+) {
+    // Treat `{name: Authorization, value: …}` like `{Authorization: …}`.
+    let names = ["name", "key"].iter().filter_map(|key| entries.get(*key)?.as_str());
+    let names_secret = names.into_iter().any(is_secret_key);
+    // Settings in a list can represent headers: `{action: insert, key: X-Scope-OrgID, value: …}`.
+    let is_setting = entries.contains_key("action") || entries.contains_key("value");
+    for (key, value) in entries {
+        if let ("api", Some(secret)) = (key.as_str(), value.get_mut("key")) {
+            replace_values(secret, Sensitivity::Secret, inspect);
+        }
+        let is_secret = is_secret_key(key) || (names_secret && key == "value");
+        let is_component_list = COMPONENT_LISTS.contains(&key.as_str()) && value.is_array();
+        let sensitivity = match sensitivity {
+            Sensitivity::Secret if is_setting && ["action", "key", "name"].contains(&key.as_str()) => {
+                Sensitivity::ComponentName
+            }
+            Sensitivity::Unknown if is_secret => Sensitivity::Secret,
+            Sensitivity::Unknown if is_component_list => Sensitivity::ComponentName,
+            Sensitivity::Unknown | Sensitivity::Secret | Sensitivity::ComponentName => sensitivity,
+        };
+        replace_values(value, sensitivity, inspect);
     }
 }
 

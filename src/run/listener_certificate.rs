@@ -134,7 +134,7 @@ mod tests {
             listener.handle_event(Event::Apply(secret.clone()), now());
             listener.handle_event(Event::InitApply(secret), now());
             assert_eq!(listener.server_certificate.not_after(), until, "{case}");
-            assert_eq!(listener.metrics.server_certificate_failures.get(), index, "{case}: told once");
+            assert_eq!(listener.metrics.server_certificate_failures.get(), index, "{case}: reported once");
         }
         listener.handle_event(Event::Delete(good), now());
         assert_eq!(listener.server_certificate.not_after(), until, "it is shown until the replica ends");

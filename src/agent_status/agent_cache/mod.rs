@@ -138,13 +138,7 @@ impl AgentCache {
         self.shared.state.read().clients.get(client).copied().unwrap_or_default()
     }
 
-    /// Returns whether every object of the scope has been listed once.
-    #[must_use]
-    pub fn is_synced(&self) -> bool {
-        *self.shared.synced.borrow()
-    }
-
-    /// Waits until [`Self::is_synced`] returns `true`.
+    /// Waits until every object of the scope has been listed once.
     pub async fn synced(&self) {
         // This cannot fail, because the sender lives as long as the cache.
         let _ = self.shared.synced.subscribe().wait_for(|synced| *synced).await;

@@ -118,7 +118,7 @@ async fn subscribers_receive_agent_changes_and_the_end_of_the_initial_list() {
     let cache = AgentCache::new(&Scope::All);
     let mut changes = cache.changes();
     let generation = cache.generation();
-    assert!(!cache.is_synced());
+    assert!(futures::FutureExt::now_or_never(cache.synced()).is_none());
     cache.relist([serde_json::to_value(observed(UID, "telemetry", &json!({}))).expect("JSON")]);
     cache.synced().await;
     assert_eq!(*generation.borrow(), 1);

@@ -112,14 +112,14 @@ fn every_string_list_and_map_has_a_maximum() {
 #[test]
 fn every_list_and_map_has_a_merge_type() {
     assert_everywhere(|place| {
-        let told = match place.schema["type"].as_str() {
+        let is_declared = match place.schema["type"].as_str() {
             Some("array") => place.schema["x-kubernetes-list-type"].is_string(),
             Some("object") if place.schema["additionalProperties"].is_object() => {
                 place.schema["x-kubernetes-map-type"].is_string()
             }
             _ => true,
         };
-        (!told).then(|| "has no list or map type".to_owned())
+        (!is_declared).then(|| "has no list or map type".to_owned())
     });
 }
 

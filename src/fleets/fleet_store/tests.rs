@@ -82,7 +82,7 @@ fn serves_the_previous_revision_until_the_next_is_loaded() {
     insert(&mut store, "two").unwrap();
     assert_eq!(served(&store), Some((loaded("two").hash(), 2)));
     store.apply(&None, Event::Apply(guard(fleet(3, &offering("one", 3)))));
-    assert_eq!(store.missing().len(), 1, "what is no longer named was let go");
+    assert_eq!(store.missing().len(), 1, "the unreferenced revision was dropped");
 }
 
 #[test]
@@ -120,11 +120,7 @@ fn rejects_a_revision_with_an_unexpected_hash() {
     store.apply(&None, Event::Apply(guard(fleet(1, &status))));
     let key = store.missing().pop_first().unwrap();
     assert_eq!(store.insert_revision(&key, loaded("other")), Err(RevisionMismatch), "another hash");
-    assert_eq!(
-        store.insert_revision(&key, loaded("one")),
-        Err(RevisionMismatch),
-        "another than the status has on record"
-    );
+    assert_eq!(store.insert_revision(&key, loaded("one")), Err(RevisionMismatch), "the status records another hash");
     assert_eq!(served(&store), None);
 }
 
@@ -150,9 +146,9 @@ fn recreated_fleet_does_not_inherit_revisions() {
     let mut store = FleetStore::new(&[None]);
     store.apply(&None, Event::Apply(guard(fleet(1, &offering("one", 1)))));
     insert(&mut store, "one").unwrap();
-    let mut anew = fleet(2, &json!(null));
-    anew.metadata.uid = Some("uid-2".into());
-    store.apply(&None, Event::Apply(guard(anew)));
+    let mut recreated = fleet(2, &json!(null));
+    recreated.metadata.uid = Some("uid-2".into());
+    store.apply(&None, Event::Apply(guard(recreated)));
     assert_eq!(served(&store), None);
 }
 
@@ -250,7 +246,7 @@ fn deleted_or_invalid_credentials_secret_keeps_the_previous_values() {
     let mut ownerless = credentials_of("uid-1", 2, "two");
     ownerless.metadata.owner_references = None;
     store.apply_credentials(&None, Event::Apply(ownerless));
-    assert_eq!(token(&store).as_deref(), Some("one"), "nobody's");
+    assert_eq!(token(&store).as_deref(), Some("one"), "no owner");
     store.apply_credentials(&None, Event::Delete(credentials_of("uid-1", 3, "one")));
     store.apply(&None, Event::Apply(guard(fleet(2, &json!(null)))));
     assert_eq!(token(&store).as_deref(), Some("one"), "deleted");

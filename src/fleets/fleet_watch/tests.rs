@@ -45,8 +45,8 @@ impl ApiServer {
             watchers: broadcast::Sender::new(16),
             credential_watchers: broadcast::Sender::new(16),
         });
-        let (serving, power) = (Arc::clone(&server), CancellationToken::new());
-        tokio::spawn(power.clone().run_until_cancelled_owned(async move {
+        let (serving, shutdown) = (Arc::clone(&server), CancellationToken::new());
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((socket, _)) = listener.accept().await {
                 let server = Arc::clone(&serving);
@@ -62,7 +62,7 @@ impl ApiServer {
             }
         }));
         let config = Config::new(address.parse().unwrap());
-        (server, WatchClient::new(&config).unwrap(), power)
+        (server, WatchClient::new(&config).unwrap(), shutdown)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -231,7 +231,7 @@ async fn synced(handle: &CatalogHandle) {
 
 #[tokio::test]
 async fn catalog_follows_fleet_changes() {
-    let (server, watches, _power) = ApiServer::start().await;
+    let (server, watches, _shutdown) = ApiServer::start().await;
     let (one, two) = (revision("one"), revision("two"));
     server.apply_fleet("edge", Some(&one));
     server.store("edge", &one);
@@ -254,7 +254,7 @@ async fn catalog_follows_fleet_changes() {
 
 #[tokio::test]
 async fn retries_a_missing_revision_without_blocking_the_sync() {
-    let (server, watches, _power) = ApiServer::start().await;
+    let (server, watches, _shutdown) = ApiServer::start().await;
     let one = revision("one");
     server.apply_fleet("edge", Some(&one));
     let (handle, _stop) = load(watches);
@@ -266,7 +266,7 @@ async fn retries_a_missing_revision_without_blocking_the_sync() {
 
 #[tokio::test]
 async fn refreshes_a_fleet_on_request_and_serves_it_without_the_api_server() {
-    let (server, watches, power) = ApiServer::start().await;
+    let (server, watches, shutdown) = ApiServer::start().await;
     let (one, two) = (revision("one"), revision("two"));
     server.apply_fleet("edge", Some(&one));
     server.store("edge", &one);
@@ -285,7 +285,7 @@ async fn refreshes_a_fleet_on_request_and_serves_it_without_the_api_server() {
     handle.request_refresh("telemetry", "edge");
     until(&handle, "edge", Some(&hash)).await;
 
-    power.cancel();
+    shutdown.cancel();
     let mut generation = handle.generation();
     generation.mark_unchanged();
     assert!(
@@ -310,7 +310,7 @@ fn token_of(handle: &CatalogHandle, fleet: &str) -> Option<Bytes> {
 
 #[tokio::test]
 async fn loads_credentials_at_start_and_follows_their_rotation() {
-    let (server, watches, _power) = ApiServer::start().await;
+    let (server, watches, _shutdown) = ApiServer::start().await;
     let one = revision("one");
     server.apply_fleet("edge", Some(&one));
     server.store("edge", &one);
@@ -327,7 +327,7 @@ async fn loads_credentials_at_start_and_follows_their_rotation() {
     let mut generation = handle.generation();
     generation.mark_unchanged();
     server.store_credentials("edge", "second-canary");
-    timeout(Duration::from_secs(20), generation.changed()).await.expect("nothing moved").unwrap();
+    timeout(Duration::from_secs(20), generation.changed()).await.expect("no new snapshot").unwrap();
     assert_eq!(token_of(&handle, "edge").as_deref(), Some(&b"second-canary"[..]));
     assert_eq!(epoch(&handle), before, "a rotated value is no decision about revisions");
 }

@@ -4,7 +4,17 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::coordination::v1::LeaseSpec;
 
-use super::{HolderIdentity, LEASE_DURATION};
+use super::holder_identity::HolderIdentity;
+
+/// How long a Lease is valid without renewal.
+pub const LEASE_DURATION: Duration = Duration::from_secs(10);
+
+/// How often a holder renews its Lease. Three attempts fit into [`LEASE_DURATION`].
+pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// When a leader that cannot renew its Lease stops leading. This is before another process can have seen the Lease
+/// unchanged for [`LEASE_DURATION`]. Requests that were already sent have the time between the two to finish.
+pub const RENEWAL_DEADLINE: Duration = Duration::from_secs(8);
 
 /// Whether this process has already held the Lease.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -72,7 +82,7 @@ mod tests {
             ("a later run's, left", Some("replica-0_2222222222"), HeldBefore, after(10), held),
             ("another's", Some("replica-1_2222222222"), NeverHeld, after(9), other),
             ("another's, left", Some("replica-1_2222222222"), NeverHeld, after(10), held),
-            ("unknown holder", Some("somebody"), NeverHeld, after(9), other),
+            ("unknown holder", Some("unknown"), NeverHeld, after(9), other),
         ] {
             let lease = LeaseSpec {
                 holder_identity: holder.map(Into::into),

@@ -10,7 +10,10 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    HolderIdentity, RENEWAL_INTERVAL, decide::LeaseOwnership, lease_lock::LeaseLock, replica_liveness::ReplicaLiveness,
+    decide::{LeaseOwnership, RENEWAL_INTERVAL},
+    holder_identity::HolderIdentity,
+    lease_lock::LeaseLock,
+    replica_liveness::ReplicaLiveness,
 };
 use crate::kubernetes::{WatchClient, watch_config};
 

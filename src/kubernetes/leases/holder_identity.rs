@@ -71,6 +71,6 @@ mod tests {
             let holder = HolderIdentity { replica: replica.into(), incarnation: Incarnation::from_text("0123456789") };
             assert_eq!(HolderIdentity::parse(&holder.to_string()), Some(holder));
         }
-        assert_eq!(HolderIdentity::parse("somebody-else"), None);
+        assert_eq!(HolderIdentity::parse("another-format"), None);
     }
 }

@@ -15,7 +15,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{HolderIdentity, RENEWAL_DEADLINE, RENEWAL_INTERVAL, decide::LeaseOwnership, lease_lock::LeaseLock};
+use super::{
+    decide::{LeaseOwnership, RENEWAL_DEADLINE, RENEWAL_INTERVAL},
+    holder_identity::HolderIdentity,
+    lease_lock::LeaseLock,
+};
 
 /// Name of the Lease whose holder is the leader.
 pub const LEADER_LEASE: &str = "opamp-operator";

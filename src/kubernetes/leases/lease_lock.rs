@@ -15,12 +15,12 @@ use opamp_server::now;
 use tokio::time::timeout;
 
 use super::{
-    HolderIdentity, LEASE_DURATION,
-    decide::{LeaseHistory, LeaseOwnership, decide},
+    decide::{LEASE_DURATION, LeaseHistory, LeaseOwnership, decide},
+    holder_identity::HolderIdentity,
 };
 use crate::kubernetes::RequestError;
 
-/// Timeout of one request. Three requests fit into [`super::RENEWAL_DEADLINE`].
+/// Timeout of one request. Three requests fit into [`super::decide::RENEWAL_DEADLINE`].
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// A Lease, its observed state, and the identity of this process.

@@ -19,20 +19,8 @@ pub mod replica_liveness;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
-
 pub use heartbeat::ReplicaLease;
 pub use holder_identity::{HolderIdentity, Incarnation};
 pub use leader_election::{Election, LeaderElectionMetrics, Leadership};
 pub use other_operators::warn_of_others;
 pub use replica_liveness::ReplicaLiveness;
-
-/// How long a Lease is valid without renewal.
-pub const LEASE_DURATION: Duration = Duration::from_secs(10);
-
-/// How often a holder renews its Lease. Three attempts fit into [`LEASE_DURATION`].
-pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
-
-/// When a leader that cannot renew its Lease stops leading. This is before another process can have seen the Lease
-/// unchanged for [`LEASE_DURATION`]. The controllers have the time between the two to finish their writes.
-pub const RENEWAL_DEADLINE: Duration = Duration::from_secs(8);

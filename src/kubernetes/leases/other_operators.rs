@@ -6,7 +6,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use kube::{Api, Client, ResourceExt as _, api::ListParams};
 use tokio::time::sleep;
 
-use super::{LEASE_DURATION, leader_election::LEADER_LEASE};
+use super::{decide::LEASE_DURATION, leader_election::LEADER_LEASE};
 use crate::kubernetes::describe;
 
 /// How often the operator looks for others.

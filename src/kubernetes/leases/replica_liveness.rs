@@ -8,7 +8,7 @@ use std::{
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::runtime::watcher::Event;
 
-use super::{HolderIdentity, LEASE_DURATION};
+use super::{decide::LEASE_DURATION, holder_identity::HolderIdentity};
 use crate::kubernetes::{ObjectCache, ObjectKey};
 
 /// How long a replica must be gone before its agents are shown as disconnected. Until then they can connect to another

@@ -12,15 +12,17 @@ use tokio::{sync::watch, task::JoinHandle, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Election, HolderIdentity, Incarnation, LEASE_DURATION, LeaderElectionMetrics, Leadership, ReplicaLease,
-    decide::LeaseOwnership, leader_election::LEADER_LEASE, lease_lock::LeaseLock,
+    Election, HolderIdentity, Incarnation, LeaderElectionMetrics, Leadership, ReplicaLease,
+    decide::{LEASE_DURATION, LeaseOwnership},
+    leader_election::LEADER_LEASE,
+    lease_lock::LeaseLock,
 };
 
 /// How the server treats requests.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-enum Mood {
+enum ServerBehaviour {
     #[default]
-    Well,
+    Healthy,
     /// Never answers.
     Silent,
     /// Refuses each request at once.
@@ -33,7 +35,7 @@ enum Mood {
 struct State {
     leases: BTreeMap<String, Value>,
     version: u64,
-    mood: Mood,
+    behaviour: ServerBehaviour,
     refusals: u32,
 }
 
@@ -65,15 +67,15 @@ impl ApiServer {
         let (parts, body) = request.into_parts();
         let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let mood = self.state().mood;
-        match (mood, parts.method.as_str()) {
-            (Mood::Well, _) => {}
-            (Mood::Refusing, _) => {
+        let behaviour = self.state().behaviour;
+        match (behaviour, parts.method.as_str()) {
+            (ServerBehaviour::Healthy, _) => {}
+            (ServerBehaviour::Refusing, _) => {
                 self.state().refusals += 1;
                 return Ok(failure(503, "ServiceUnavailable"));
             }
-            (Mood::Sluggish, "GET") => sleep(Duration::from_millis(2_400)).await,
-            (Mood::Silent | Mood::Sluggish, _) => return std::future::pending().await,
+            (ServerBehaviour::Sluggish, "GET") => sleep(Duration::from_millis(2_400)).await,
+            (ServerBehaviour::Silent | ServerBehaviour::Sluggish, _) => return std::future::pending().await,
         }
         let path = parts.uri.path();
         let name = path.strip_prefix("/apis/coordination.k8s.io/v1/namespaces/opamp-system/leases").expect("a Lease");
@@ -206,12 +208,12 @@ async fn leader_stops_before_its_unrenewed_lease_expires() {
     let leader = Candidate::of(&server, "replica-0", "1111111111");
     seconds(1).await;
     assert!(leader.leads());
-    server.state().mood = Mood::Silent;
+    server.state().behaviour = ServerBehaviour::Silent;
     seconds(10).await;
     assert!(!leader.leads(), "10 s are the Lease's duration");
-    server.state().mood = Mood::Well;
+    server.state().behaviour = ServerBehaviour::Healthy;
     seconds(4).await;
-    assert!(leader.leads(), "nobody else has taken it");
+    assert!(leader.leads(), "no other replica has taken it");
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,7 +221,7 @@ async fn leader_stops_at_the_deadline_during_a_pending_renewal() {
     let server = ApiServer::default();
     let leader = Candidate::of(&server, "replica-0", "1111111111");
     sleep(Duration::from_millis(100)).await;
-    server.state().mood = Mood::Sluggish;
+    server.state().behaviour = ServerBehaviour::Sluggish;
     sleep(Duration::from_millis(7_800)).await;
     assert!(leader.leads());
     sleep(Duration::from_millis(200)).await;
@@ -234,7 +236,7 @@ async fn lease_expiry_counts_from_the_response_that_contained_the_lease() {
         LeaseLock::new(Api::namespaced(server.client(), "opamp-system"), LEADER_LEASE.into(), me, BTreeMap::new())
     };
     assert_eq!(lock("replica-0").step().await.expect("an answer"), LeaseOwnership::Held);
-    server.state().mood = Mood::Sluggish;
+    server.state().behaviour = ServerBehaviour::Sluggish;
     let found = lock("replica-1").step().await.expect("an answer");
     assert_eq!(found, LeaseOwnership::HeldByOther { until: opamp_server::now().instant + LEASE_DURATION });
 }
@@ -244,7 +246,7 @@ async fn leader_election_retries_once_per_second_after_errors() {
     let server = ApiServer::default();
     let leader = Candidate::of(&server, "replica-0", "1111111111");
     seconds(1).await;
-    server.state().mood = Mood::Refusing;
+    server.state().behaviour = ServerBehaviour::Refusing;
     seconds(60).await;
     assert!(!leader.leads());
     let asked = server.state().refusals;

@@ -71,7 +71,7 @@ mod tests {
         assert!(!are_mutually_exclusive(None, None));
         assert!(are_mutually_exclusive(Some(&with(Exists, &[])), Some(&with(DoesNotExist, &[]))));
         let both = [requirement("os", In, &["a", "b"]), requirement("os", NotIn, &["a", "b"])];
-        assert!(are_mutually_exclusive(Some(&selector(&[], both.to_vec())), None), "it selects nobody");
+        assert!(are_mutually_exclusive(Some(&selector(&[], both.to_vec())), None), "it selects no agent");
     }
 
     fn any_requirement() -> impl Strategy<Value = AttributeRequirement> {

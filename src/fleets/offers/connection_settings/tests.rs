@@ -70,7 +70,7 @@ fn connection(
     MemberConnectionSettings { settings: Arc::new(settings), credentials, secrets: SecretContent::Offered }
 }
 
-fn whole(connection: &MemberConnectionSettings) -> OpampSettings {
+fn resolved(connection: &MemberConnectionSettings) -> OpampSettings {
     match connection.resolve() {
         Ok(ResolvedConnectionSettings::Complete(settings)) => settings,
         other => panic!("{other:?}"),
@@ -83,7 +83,7 @@ fn headers(settings: &OpampSettings) -> Vec<(&str, &str)> {
 
 #[test]
 fn resolves_references_and_keeps_all_connection_settings() {
-    let settings = whole(&connection(settings(FrozenCertificate::None), &values()));
+    let settings = resolved(&connection(settings(FrozenCertificate::None), &values()));
     assert_eq!(settings.endpoint, "wss://opamp.example.com/v1/opamp");
     // CON-18: headers keep their order, including duplicates.
     let expected = [("X-Site", "one"), ("Authorization", "Bearer token-canary"), ("X-Site", "two")];
@@ -102,7 +102,7 @@ fn resolves_references_and_keeps_all_connection_settings() {
 #[test]
 fn shared_certificate_includes_its_key_and_optional_ca() {
     let certificate =
-        |values: &BTreeMap<_, _>| whole(&connection(settings(FrozenCertificate::Secret("client".into())), values));
+        |values: &BTreeMap<_, _>| resolved(&connection(settings(FrozenCertificate::Secret("client".into())), values));
     let mut values = values();
     let found = certificate(&values).certificate.expect("a certificate");
     assert_eq!((found.certificate.as_str(), found.authority), ("certificate", None));
@@ -115,9 +115,9 @@ fn shared_certificate_includes_its_key_and_optional_ca() {
 fn agent_with_issued_certificate_is_not_offered_the_enrollment_token() {
     let mut values = values();
     let issued = |values: &BTreeMap<_, _>| match connection(settings(FrozenCertificate::Issued), values).resolve() {
-        Ok(ResolvedConnectionSettings::NeedsCertificate(personal)) => {
+        Ok(ResolvedConnectionSettings::NeedsCertificate(incomplete)) => {
             let own = Certificate { certificate: "own".into(), private_key: None, authority: None };
-            personal.with(own)
+            incomplete.with(own)
         }
         other => panic!("{other:?}"),
     };

@@ -84,8 +84,8 @@ fn check_header(value: &[u8]) -> Result<(), String> {
 /// Returns the values to store for these settings. `previous` are the values that are stored now.
 ///
 /// An invalid or unreadable value does not replace the previous valid one. A deleted value is removed. For a deleted enrollment
-/// token, an empty entry remains that marks it as a token, so that the settings stay valid for agents with a
-/// certificate of their own.
+/// token, an empty entry remains that marks it as a token, so that the settings stay valid for agents with an
+/// issued certificate.
 #[must_use]
 pub fn credentials_to_store<'a>(
     settings: impl IntoIterator<Item = &'a FrozenConnectionSettings>,
