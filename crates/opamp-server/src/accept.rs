@@ -5,9 +5,9 @@ use std::{net::SocketAddr, sync::Arc};
 use tokio::time::timeout;
 
 use super::{
-    admission::Slot,
+    connection_limiter::Slot,
     http,
-    listener_context::ListenerContext,
+    listener_state::ListenerState,
     metrics::{GaugeGuard, TlsOutcome},
     peer::{Peer, Protection},
     proxies::{CertificateHeader, ProxyProtocol, read_address},
@@ -16,7 +16,7 @@ use super::{
 };
 
 /// Serves a connection until it ends, is evicted, or becomes a WebSocket, which gets a separate task.
-pub async fn serve<S: Stream>(stream: S, remote: SocketAddr, slot: Slot, shared: Arc<ListenerContext>) {
+pub async fn serve<S: Stream>(stream: S, remote: SocketAddr, slot: Slot, shared: Arc<ListenerState>) {
     let slot = Arc::new(slot);
     tokio::select! {
         biased;
@@ -28,7 +28,7 @@ pub async fn serve<S: Stream>(stream: S, remote: SocketAddr, slot: Slot, shared:
     }
 }
 
-async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, shared: Arc<ListenerContext>) {
+async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, shared: Arc<ListenerState>) {
     let Some(address) = read_client_address(&mut stream, remote, &shared).await else { return };
     let certificate_header = shared.proxies.certificate_header_from(remote.ip());
     let Some(tls) = &shared.tls else {
@@ -49,7 +49,7 @@ async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, 
 async fn read_client_address<S: Stream>(
     stream: &mut S,
     remote: SocketAddr,
-    shared: &ListenerContext,
+    shared: &ListenerState,
 ) -> Option<SocketAddr> {
     if shared.proxies.protocol_from(remote.ip()) == ProxyProtocol::Disabled {
         return Some(remote);
@@ -68,7 +68,7 @@ async fn accept_tls<S: Stream>(
     mut stream: S,
     address: SocketAddr,
     tls: &ListenerTls,
-    shared: &ListenerContext,
+    shared: &ListenerState,
 ) -> Option<TlsConnection<S>> {
     let _open = GaugeGuard::new(&shared.metrics.tls_handshakes_open);
     let handshake = async {

@@ -1,4 +1,4 @@
-//! An OpAMP server for WebSocket and HTTP, with TLS, limits, admission control and graceful shutdown.
+//! An OpAMP server for WebSocket and HTTP, with TLS, limits and graceful shutdown.
 //!
 //! A [`Server`] accepts connections at an [`Endpoint`] within [`Limits`] and speaks HTTP/1.1 on each. It passes the
 //! OpAMP payloads of both transports to one [`Agents`] implementation. The server handles frames, headers and
@@ -11,23 +11,24 @@
 //! | `accept`, `proxies`, `tls` | identify the peer: PROXY header, TLS handshake, client certificate |
 //! | `http` | requests, responses and WebSocket handshakes |
 //! | `websocket` | frames and the lifecycle of a WebSocket |
-//! | `admission`, `limits`, `message_memory`, `drain` | limit connections, rates, durations and memory |
+//! | `connection_limiter`, `limits`, `message_memory`, `drain` | limit connections, rates, durations and memory |
 //! | [`admin`] | `/healthz`, `/readyz`, `/metrics` and `/crl` on a separate port |
 //!
 //! One task serves each connection, without channels. Other tasks signal it through its [`Connection`].
 
 mod accept;
 pub mod admin;
-mod admission;
 mod agents;
+mod clock;
 mod connection;
-mod descriptors;
+mod connection_limiter;
 mod drain;
 mod endpoint;
+mod file_descriptors;
 mod http;
 mod limits;
 mod listener;
-mod listener_context;
+mod listener_state;
 mod message_memory;
 mod metrics;
 mod peer;
@@ -37,12 +38,12 @@ mod tls;
 mod websocket;
 
 pub use agents::{Agents, ConnectionAction, ConnectionRefusal, Exchange};
+pub use clock::now;
 pub use connection::{AuthenticatedClient, CloseReason, Connection, ConnectionTransport};
-pub use descriptors::{DescriptorError, raise_descriptor_limit};
 pub use endpoint::Endpoint;
+pub use file_descriptors::{DescriptorError, raise_descriptor_limit};
 pub use limits::Limits;
 pub use listener::{BindError, Drained, Server};
-pub use listener_context::now;
 pub use metrics::ListenerMetrics;
 pub use peer::{Peer, Protection};
 pub use proxies::{CertificateHeader, Cidr, CidrError, Proxies, ProxyProtocol};

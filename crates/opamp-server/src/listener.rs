@@ -9,11 +9,7 @@ use tokio::{
 };
 
 use super::{
-    accept,
-    agents::Agents,
-    endpoint::Endpoint,
-    limits::Limits,
-    listener_context::{ListenerContext, now},
+    accept, agents::Agents, clock::now, endpoint::Endpoint, limits::Limits, listener_state::ListenerState,
     metrics::ListenerMetrics,
 };
 
@@ -26,7 +22,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A running listener.
 pub struct Server {
-    shared: Arc<ListenerContext>,
+    shared: Arc<ListenerState>,
     local: SocketAddr,
     acceptor: JoinHandle<()>,
 }
@@ -64,7 +60,7 @@ impl Server {
         let listener = listen(address).map_err(failed)?;
         let local = listener.local_addr().map_err(failed)?;
         metrics.listener_tls.set(endpoint.tls.is_some().into());
-        let shared = Arc::new(ListenerContext::new(endpoint, limits, agents, metrics));
+        let shared = Arc::new(ListenerState::new(endpoint, limits, agents, metrics));
         let acceptor = tokio::spawn(accept(listener, Arc::clone(&shared)));
         Ok(Self { shared, local, acceptor })
     }
@@ -103,7 +99,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-async fn accept(listener: TcpListener, shared: Arc<ListenerContext>) {
+async fn accept(listener: TcpListener, shared: Arc<ListenerState>) {
     loop {
         let accepted = tokio::select! {
             biased;
@@ -121,9 +117,9 @@ async fn accept(listener: TcpListener, shared: Arc<ListenerContext>) {
 }
 
 /// Accepts one connection and starts its task.
-async fn accept_one(listener: &TcpListener, shared: &Arc<ListenerContext>) -> io::Result<()> {
+async fn accept_one(listener: &TcpListener, shared: &Arc<ListenerState>) -> io::Result<()> {
     let (stream, remote) = listener.accept().await?;
-    let slot = shared.admission.slot();
+    let slot = shared.limiter.slot();
     // Replies are whole messages, so waiting for more data to send would only delay them.
     let _ = stream.set_nodelay(true);
     shared.tasks.spawn(accept::serve(stream, remote, slot, Arc::clone(shared)));

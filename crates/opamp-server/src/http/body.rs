@@ -4,8 +4,8 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use tokio::time::timeout;
 
-use super::super::{
-    listener_context::ListenerContext,
+use crate::{
+    listener_state::ListenerState,
     message_memory::{MessageBuffer, StoreError},
 };
 
@@ -24,11 +24,11 @@ pub enum BodyError {
 }
 
 /// Reads the whole body.
-pub async fn read(body: Incoming, shared: &ListenerContext) -> Result<MessageBuffer, BodyError> {
+pub async fn read(body: Incoming, shared: &ListenerState) -> Result<MessageBuffer, BodyError> {
     timeout(shared.limits.body_timeout, collect(body, shared)).await.unwrap_or(Err(BodyError::TooSlow))
 }
 
-async fn collect(mut body: Incoming, shared: &ListenerContext) -> Result<MessageBuffer, BodyError> {
+async fn collect(mut body: Incoming, shared: &ListenerState) -> Result<MessageBuffer, BodyError> {
     let limit = shared.limits.message_bytes;
     if body.size_hint().lower() > limit as u64 {
         return Err(StoreError::TooLarge(limit).into());

@@ -19,16 +19,17 @@ use tokio::{
 };
 
 use super::{
-    super::{
-        admission::Slot,
-        connection::ConnectionTransport,
-        listener_context::{ListenerContext, now},
-        peer::Peer,
-        proxies::CertificateHeader,
-        stream::{PrefixedStream, Stream, linger, read_first_bytes},
-    },
     router::Router,
     upgrade::{self, Handshake},
+};
+use crate::{
+    clock::now,
+    connection::ConnectionTransport,
+    connection_limiter::Slot,
+    listener_state::ListenerState,
+    peer::Peer,
+    proxies::CertificateHeader,
+    stream::{PrefixedStream, Stream, linger, read_first_bytes},
 };
 
 /// Maximum size of the head of a request, and hyper's buffer size for bodies: several times the largest common token,
@@ -44,7 +45,7 @@ pub async fn serve<S: Stream>(
     peer: Peer,
     certificate_header: CertificateHeader,
     slot: Arc<Slot>,
-    shared: Arc<ListenerContext>,
+    shared: Arc<ListenerState>,
 ) {
     let (open, remote) = (shared.metrics.count_connection(ConnectionTransport::Http), peer.address);
     let progress = Arc::new(RequestProgress::new(&shared, now().instant));
@@ -111,7 +112,7 @@ enum HttpConnectionOutcome {
 async fn drive<S: Stream>(
     connection: &mut http1::Connection<TokioIo<MonitoredStream<S>>, Router>,
     progress: &RequestProgress,
-    shared: &ListenerContext,
+    shared: &ListenerState,
 ) -> HttpConnectionOutcome {
     let mut drain = pin!(shared.drain.started());
     let mut timer = pin!(sleep_until(now().instant.into()));
@@ -158,7 +159,7 @@ enum Phase {
 }
 
 impl RequestProgress {
-    fn new(shared: &ListenerContext, now: Instant) -> Self {
+    fn new(shared: &ListenerState, now: Instant) -> Self {
         let limits = &shared.limits;
         Self(Mutex::new(RequestProgressState {
             phase: Phase::Head(now + limits.head_timeout),
@@ -228,7 +229,7 @@ impl RequestProgress {
 struct MonitoredStream<S> {
     stream: PrefixedStream<S>,
     progress: Arc<RequestProgress>,
-    shared: Arc<ListenerContext>,
+    shared: Arc<ListenerState>,
 }
 
 impl<S> MonitoredStream<S> {

@@ -6,11 +6,11 @@
 //! | [`router`] | maps a request to a response or to a WebSocket handshake |
 //! | [`upgrade`] | authenticates a WebSocket handshake, waits for its turn and answers it |
 //! | [`body`] | reads the body of a request within the limits |
-//! | [`coding`] | compresses and decompresses bodies |
+//! | [`compression`] | compresses and decompresses bodies |
 //! | [`rejection`] | error responses |
 
 mod body;
-pub(super) mod coding;
+pub(super) mod compression;
 mod connection;
 mod rejection;
 mod router;

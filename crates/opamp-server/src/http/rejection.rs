@@ -4,16 +4,16 @@ use http::{HeaderValue, StatusCode, header};
 use hyper::Response;
 
 use super::{
-    super::{
-        agents::ConnectionRefusal,
-        message_memory::StoreError,
-        metrics::HandshakeOutcome,
-        proxies::HeaderError,
-        websocket::handshake::{self, HandshakeError},
-    },
     body::BodyError,
-    coding::CodingError,
+    compression::CodingError,
     router::{OpampHttpResponse, text},
+};
+use crate::{
+    agents::ConnectionRefusal,
+    message_memory::StoreError,
+    metrics::HandshakeOutcome,
+    proxies::HeaderError,
+    websocket::handshake::{self, HandshakeError},
 };
 
 /// Why the server rejects a request. The text is the body of the response (AMB-21).
@@ -54,13 +54,13 @@ pub enum Rejection {
 /// Why the server has no capacity for a request now.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Overload {
-    /// The limit [`super::super::Limits::connections`] is reached.
+    /// The limit [`crate::Limits::connections`] is reached.
     #[error("too many connections")]
     Connections,
-    /// The limit [`super::super::Limits::handshake_queue`] is reached.
+    /// The limit [`crate::Limits::handshake_queue`] is reached.
     #[error("too many handshakes are waiting")]
     Handshakes,
-    /// The limit [`super::super::Limits::unreported`] is reached.
+    /// The limit [`crate::Limits::unreported`] is reached.
     #[error("too many connections that have not reported yet")]
     Unreported,
     /// The server shuts down.

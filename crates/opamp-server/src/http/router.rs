@@ -15,20 +15,21 @@ use opamp::{InstanceUid, session::Outbound};
 use tokio::time::sleep_until;
 
 use super::{
-    super::{
-        admission::Slot,
-        connection::ConnectionTransport,
-        limits::message_cost,
-        listener_context::{ListenerContext, now},
-        peer::Peer,
-        proxies::{CertificateHeader, HeaderError, take_certificates},
-        websocket::handshake,
-    },
     body::{self, BodyError},
-    coding::{self, Coding},
+    compression::{self, Coding},
     connection::RequestProgress,
     rejection::Rejection,
     upgrade::Handshake,
+};
+use crate::{
+    clock::now,
+    connection::ConnectionTransport,
+    connection_limiter::Slot,
+    limits::message_cost,
+    listener_state::ListenerState,
+    peer::Peer,
+    proxies::{CertificateHeader, HeaderError, take_certificates},
+    websocket::handshake,
 };
 
 /// The media type of OpAMP messages (HTTP-06, HTTP-12).
@@ -43,7 +44,7 @@ pub type OpampHttpResponse = Response<Full<Chain<Bytes, Bytes>>>;
 /// Answers the requests of one connection.
 #[derive(Clone)]
 pub struct Router {
-    pub shared: Arc<ListenerContext>,
+    pub shared: Arc<ListenerState>,
     /// The peer as the connection identifies it.
     pub peer: Arc<Peer>,
     pub certificate_header: CertificateHeader,
@@ -102,14 +103,14 @@ impl Router {
     async fn receive(&self, parts: &Parts, peer: &Peer, body: Incoming) -> Result<OpampHttpResponse, Rejection> {
         let principal = self.shared.authenticate(parts, peer).await?;
         self.slot.postpone_eviction();
-        let coding = coding::of_request(&parts.headers)?;
+        let coding = compression::of_request(&parts.headers)?;
         let received = body::read(body, &self.shared).await?;
         let shared = &self.shared;
         shared.http_traffic.messages_received.inc();
         shared.http_traffic.received(received.len());
         let payload = match coding {
             Coding::Identity => received.finish().map_err(BodyError::from)?,
-            Coding::Gzip => coding::inflate(received, shared.new_message(), &shared.compression_permits).await?,
+            Coding::Gzip => compression::inflate(received, shared.new_message(), &shared.compression_permits).await?,
         };
         // The request has already counted as one message. The next request waits for the rest.
         self.progress.charge(message_cost(payload.len()) - 1, shared.message_rate);
@@ -124,7 +125,7 @@ impl Router {
             shared.metrics.uid_header_mismatches.inc();
         }
         let Some(outbound) = exchange.send.into_iter().next() else { return Err(Rejection::NoAnswer) };
-        Ok(self.respond(outbound, coding::of_response(&parts.headers)).await)
+        Ok(self.respond(outbound, compression::of_response(&parts.headers)).await)
     }
 
     async fn respond(&self, outbound: Outbound, coding: Coding) -> OpampHttpResponse {
@@ -135,7 +136,7 @@ impl Router {
             // If there is no memory for the compressed response, send it uncompressed. This needs no further memory,
             // because the agents share the large part.
             Coding::Gzip => {
-                let deflated = coding::deflate([&head, &tail], &self.shared.compression_permits).await.ok();
+                let deflated = compression::deflate([&head, &tail], &self.shared.compression_permits).await.ok();
                 deflated.and_then(|response| self.shared.message_memory.store_response(response))
             }
         };

@@ -21,17 +21,18 @@ use tokio::{
 };
 
 use super::{
-    super::{
-        admission::{Slot, UnreportedPermit},
-        connection::{Connection, ConnectionTransport},
-        listener_context::{ListenerContext, now},
-        metrics::{GaugeGuard, HandshakeOutcome},
-        peer::Peer,
-        stream::{Stream, linger},
-        websocket::{self, Opened, WebSocketState},
-    },
     rejection::{Overload, Rejection},
     router::{OpampHttpResponse, text},
+};
+use crate::{
+    clock::now,
+    connection::{Connection, ConnectionTransport},
+    connection_limiter::{Slot, UnreportedPermit},
+    listener_state::ListenerState,
+    metrics::{GaugeGuard, HandshakeOutcome},
+    peer::Peer,
+    stream::{Stream, linger},
+    websocket::{self, Opened, WebSocketState},
 };
 
 /// Bytes that the server reads before the 101 response, although a client should not send any. More bytes stay in the
@@ -52,7 +53,7 @@ pub async fn serve_handshake<S: Stream>(
     early: Bytes,
     handshake: Handshake,
     slot: Arc<Slot>,
-    shared: Arc<ListenerContext>,
+    shared: Arc<ListenerState>,
 ) {
     let Handshake { accept, request, peer } = handshake;
     let mut early = BytesMut::from(early);
@@ -87,7 +88,7 @@ async fn admit(
     request: Box<Parts>,
     peer: Arc<Peer>,
     slot: &Slot,
-    shared: &ListenerContext,
+    shared: &ListenerState,
 ) -> Result<(Arc<Connection>, UnreportedPermit), Rejection> {
     let principal = tokio::select! {
         biased;
@@ -99,22 +100,22 @@ async fn admit(
     if !slot.convert_to_websocket(client) {
         return Err(Overload::Connections.into());
     }
-    if shared.admission.has_too_many_unreported(client) {
+    if shared.limiter.has_too_many_unreported(client) {
         return Err(Overload::Unreported.into());
     }
     let waiting = GaugeGuard::new(&shared.metrics.handshakes_waiting);
     tokio::select! {
         biased;
         () = shared.drain.started() => return Err(Overload::Draining.into()),
-        has_turn = shared.admission.handshake_turn() => if !has_turn { return Err(Overload::Handshakes.into()) },
+        has_turn = shared.limiter.handshake_turn() => if !has_turn { return Err(Overload::Handshakes.into()) },
     }
     drop(waiting);
-    let unreported = shared.admission.unreported(client).ok_or(Overload::Unreported)?;
+    let unreported = shared.limiter.unreported(client).ok_or(Overload::Unreported)?;
     Ok((shared.connection(ConnectionTransport::WebSocket, principal, &peer), unreported))
 }
 
 /// Sends a rejection and closes the connection.
-async fn send_rejection<S: Stream>(mut stream: S, rejection: &Rejection, shared: &ListenerContext) {
+async fn send_rejection<S: Stream>(mut stream: S, rejection: &Rejection, shared: &ListenerState) {
     tracing::debug!(status = rejection.status().as_u16(), %rejection, "handshake rejected");
     shared.metrics.record_handshake(rejection.outcome());
     if write(&mut stream, rejection.reply(shared.retry_after()), shared).await {
@@ -152,7 +153,7 @@ fn switching_protocols(accept: HeaderValue) -> OpampHttpResponse {
 }
 
 /// Writes a response. Returns whether all of it was written.
-async fn write<S: Stream>(stream: &mut S, reply: OpampHttpResponse, shared: &ListenerContext) -> bool {
+async fn write<S: Stream>(stream: &mut S, reply: OpampHttpResponse, shared: &ListenerState) -> bool {
     shared.metrics.record_response(reply.status().as_u16());
     let mut bytes = encode(reply).await;
     let written = async {
@@ -214,7 +215,7 @@ mod tests {
     #[tokio::test]
     async fn a_websocket_costs_little_memory_while_waiting_or_idle() {
         let harness = Harness::new(Limits::default());
-        let slot = Arc::new(harness.shared.admission.slot());
+        let slot = Arc::new(harness.shared.limiter.slot());
         let (stream, _peer) = tokio::io::duplex(1);
         let (request, ()) = http::Request::new(()).into_parts();
         let handshake =

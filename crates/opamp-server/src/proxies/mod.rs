@@ -6,13 +6,13 @@
 
 mod certificate_header;
 mod cidr;
-mod protocol;
+mod proxy_protocol;
 
 use std::net::IpAddr;
 
 pub(super) use certificate_header::{HeaderError, take_certificates};
 pub use cidr::{Cidr, CidrError};
-pub(super) use protocol::read_address;
+pub(super) use proxy_protocol::read_address;
 
 /// The trusted proxies, and what they send.
 #[derive(Clone, Debug, Default)]

@@ -63,7 +63,7 @@ async fn disconnect_during_authentication_frees_all_resources() {
     drop(socket);
     harness.all_closed().await;
     assert_eq!(passed(start), Duration::ZERO);
-    assert_eq!(harness.shared.admission.state(), (0, 2_000));
+    assert_eq!(harness.shared.limiter.state(), (0, 2_000));
     assert_eq!(Arc::strong_count(&harness.shared), 1, "the last connection let go of all that it had");
 }
 

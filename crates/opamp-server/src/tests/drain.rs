@@ -12,7 +12,7 @@ use super::{
     client::{Client, Frame},
     endpoint, passed,
 };
-use crate::{Drained, Server, listener_context::now};
+use crate::{Drained, Server, clock::now};
 
 #[tokio::test(start_paused = true)]
 async fn drain_closes_websockets_one_by_one_and_serves_them_until_then() {

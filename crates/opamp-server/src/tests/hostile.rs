@@ -13,7 +13,7 @@ use super::{
     client::{Client, Frame, frame},
     passed,
 };
-use crate::{CloseReason, admission::EXTRA_CONNECTIONS};
+use crate::{CloseReason, connection_limiter::EXTRA_CONNECTIONS};
 
 const HANDSHAKE: &[u8] = b"GET /v1/opamp HTTP/1.1\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
     Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
@@ -34,7 +34,7 @@ async fn idle_clients_that_use_all_connections_do_not_block_agents() {
         stranger.write(request).await;
         strangers.push(stranger);
     }
-    assert_eq!(harness.shared.admission.state().0, 20 + EXTRA_CONNECTIONS);
+    assert_eq!(harness.shared.limiter.state().0, 20 + EXTRA_CONNECTIONS);
     for client in [&mut harness.open().await, &mut earlier] {
         client.send(b"report").await;
         assert_eq!(client.message().await, "re: report");
@@ -335,7 +335,7 @@ async fn meet(pieces: Vec<(Vec<u8>, u64)>, leaves: Leaves) {
     while harness.seen.try_recv().is_ok() {}
     assert_eq!(harness.shared.message_memory.used(), 0, "memory");
     assert_eq!(harness.shared.metrics.handshakes_waiting.get(), 0, "turns");
-    assert_eq!(harness.shared.admission.state(), (0, harness.shared.limits.unreported), "connections");
+    assert_eq!(harness.shared.limiter.state(), (0, harness.shared.limits.unreported), "connections");
 }
 
 proptest! {

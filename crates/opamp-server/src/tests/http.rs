@@ -6,15 +6,15 @@ use tokio::time::{Instant, sleep};
 use super::{AgentsCall, Harness, Limits, UID, passed};
 use crate::{
     ConnectionTransport,
-    http::coding::{deflate, inflate},
-    listener_context::ListenerContext,
+    http::compression::{deflate, inflate},
+    listener_state::ListenerState,
 };
 
-async fn gzip(shared: &ListenerContext, body: &[u8]) -> Vec<u8> {
+async fn gzip(shared: &ListenerState, body: &[u8]) -> Vec<u8> {
     deflate([body, &[]], &shared.compression_permits).await.unwrap()
 }
 
-async fn gunzip(shared: &ListenerContext, body: &[u8]) -> Bytes {
+async fn gunzip(shared: &ListenerState, body: &[u8]) -> Bytes {
     let mut received = shared.new_message();
     received.append(body).unwrap();
     inflate(received, shared.new_message(), &shared.compression_permits).await.unwrap()

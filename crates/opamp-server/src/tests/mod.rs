@@ -2,10 +2,10 @@
 //! automatically when all tasks wait.
 
 mod admin;
-mod admission;
 mod authentication;
 mod authorities;
 pub(super) mod client;
+mod connection_limits;
 mod drain;
 mod hostile;
 mod http;
@@ -33,7 +33,7 @@ use tokio::{
 use self::client::Client;
 use super::{
     Agents, AuthenticatedClient, Connection, ConnectionAction, ConnectionRefusal, Endpoint, Exchange, Limits,
-    ListenerMetrics, Peer, Protection, Proxies, accept::serve, listener_context::ListenerContext,
+    ListenerMetrics, Peer, Protection, Proxies, accept::serve, listener_state::ListenerState,
 };
 
 const UID: &str = "0190a0b0-c0d0-7000-8000-00000000abcd";
@@ -143,7 +143,7 @@ impl Agents for Echo {
 
 /// A listener without a socket.
 pub(super) struct Harness {
-    pub(super) shared: Arc<ListenerContext>,
+    pub(super) shared: Arc<ListenerState>,
     agents: Arc<Echo>,
     seen: mpsc::UnboundedReceiver<AgentsCall>,
 }
@@ -158,7 +158,7 @@ impl Harness {
         let (sender, seen) = mpsc::unbounded_channel();
         let agents = Arc::new(Echo::new(sender));
         let shared =
-            ListenerContext::new(endpoint, limits, Arc::clone(&agents) as Arc<dyn Agents>, ListenerMetrics::default());
+            ListenerState::new(endpoint, limits, Arc::clone(&agents) as Arc<dyn Agents>, ListenerMetrics::default());
         Self { shared: Arc::new(shared), agents, seen }
     }
 
@@ -170,7 +170,7 @@ impl Harness {
     /// Opens a connection from `remote` and returns the client's end.
     async fn connect(&self, remote: SocketAddr) -> DuplexStream {
         let (ours, theirs) = duplex(64 << 10);
-        let slot = self.shared.admission.slot();
+        let slot = self.shared.limiter.slot();
         self.shared.tasks.spawn(serve(theirs, remote, slot, Arc::clone(&self.shared)));
         // The listener does the same after each accept.
         tokio::task::yield_now().await;

@@ -201,7 +201,7 @@ async fn slow_tls_handshake_is_closed_after_the_timeout() {
     }
     assert_eq!(passed(start), Duration::from_secs(10));
     secured.harness.all_closed().await;
-    assert_eq!((secured.count(TlsOutcome::TooSlow), secured.harness.shared.admission.state()), (2, (0, 2_000)));
+    assert_eq!((secured.count(TlsOutcome::TooSlow), secured.harness.shared.limiter.state()), (2, (0, 2_000)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,8 +11,8 @@ use rustls::{
 };
 
 use super::{
-    certificate::ServerCertificate,
-    clients::{ClientCertificates, Verifier},
+    client_certificates::{ClientCertificates, Verifier},
+    server_certificate::ServerCertificate,
 };
 
 /// The application protocol (RFC 7301). WebSockets need this one, and the server supports no other.

@@ -7,13 +7,13 @@ use tokio::io::AsyncWriteExt as _;
 use tokio_rustls::TlsAcceptor;
 
 use super::{
-    super::{
-        metrics::TlsOutcome,
-        stream::{PrefixedStream, Stream},
-    },
     acceptor::ListenerTls,
-    clients::REMOTE,
-    protected::{LimitedStream, TlsConnection},
+    client_certificates::REMOTE,
+    stream::{LimitedStream, TlsConnection},
+};
+use crate::{
+    metrics::TlsOutcome,
+    stream::{PrefixedStream, Stream},
 };
 
 /// The first byte of a TLS record with a `ClientHello` (RFC 8446 §5.1).

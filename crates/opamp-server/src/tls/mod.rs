@@ -7,20 +7,20 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `certificate` | the server's certificate and its replacement |
-//! | `clients` | verifies client certificates, and selects the alert for invalid ones |
+//! | `server_certificate` | the server's certificate and its replacement |
+//! | `client_certificates` | verifies client certificates, and selects the alert for invalid ones |
 //! | `acceptor` | the TLS configuration of a handshake |
 //! | `handshake` | one handshake, and answers to clients that do not use TLS |
-//! | `protected` | the connection after the handshake, with a limit for incomplete data |
+//! | `stream` | the connection after the handshake, with a limit for incomplete data |
 
 mod acceptor;
-mod certificate;
-mod clients;
+mod client_certificates;
 mod handshake;
-mod protected;
+mod server_certificate;
+mod stream;
 
 pub use acceptor::{ListenerTls, TlsError};
-pub use certificate::{ServerCertificate, ServerCertificateError};
-pub use clients::{CertificateFault, ClientCertificates};
+pub use client_certificates::{CertificateFault, ClientCertificates};
 pub(super) use handshake::{FailedTlsHandshake, perform_handshake};
-pub(super) use protected::TlsConnection;
+pub use server_certificate::{ServerCertificate, ServerCertificateError};
+pub(super) use stream::TlsConnection;

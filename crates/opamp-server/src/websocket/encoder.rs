@@ -5,7 +5,7 @@ use std::io::Cursor;
 use bytes::{Buf, BufMut, Bytes, buf::Take};
 use opamp::{InstanceUid, frame, session::Outbound};
 
-use super::super::connection::CloseReason;
+use crate::connection::CloseReason;
 
 /// A frame to send. The server never masks or fragments frames.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@
 //! | [`handshake`] | checks a request that opens a WebSocket, and computes the accept key |
 //! | [`decoder`] | decodes bytes into messages and control frames, without I/O |
 //! | [`encoder`] | encodes the frames that the server sends |
-//! | [`state`] | the rules of one connection: limits, pings, violations and deadlines; also without I/O |
+//! | [`protocol`] | the rules of one connection: limits, pings, violations and deadlines; also without I/O |
 //! | [`socket`] | reads and writes the bytes of one connection |
 //!
 //! An idle connection needs no buffer: the server reads bytes onto the stack, and stores only unfinished messages.
@@ -13,8 +13,8 @@
 mod decoder;
 mod encoder;
 pub(super) mod handshake;
+mod protocol;
 mod socket;
-mod state;
 
+pub(super) use protocol::WebSocketState;
 pub(super) use socket::{Opened, serve};
-pub(super) use state::WebSocketState;

@@ -17,14 +17,15 @@ use tokio::{
 };
 
 use super::{
-    super::{
-        admission::Slot,
-        connection::{CloseReason, Connection, ConnectionTransport},
-        listener_context::{ListenerContext, now},
-        stream::{Stream, linger},
-    },
     encoder::Outgoing,
-    state::{WebSocketClosure, WebSocketState},
+    protocol::{WebSocketClosure, WebSocketState},
+};
+use crate::{
+    clock::now,
+    connection::{CloseReason, Connection, ConnectionTransport},
+    connection_limiter::Slot,
+    listener_state::ListenerState,
+    stream::{Stream, linger},
 };
 
 /// Maximum number of bytes per read, which are stored on the stack: one TLS record.
@@ -44,7 +45,7 @@ pub struct Opened<S> {
 ///
 /// State that an idle connection does not need is boxed.
 #[expect(clippy::manual_async_fn, reason = "an `async fn` would reserve memory for its arguments twice")]
-pub fn serve<S: Stream>(mut opened: Opened<S>, shared: Arc<ListenerContext>) -> impl Future<Output = ()> + Send {
+pub fn serve<S: Stream>(mut opened: Opened<S>, shared: Arc<ListenerState>) -> impl Future<Output = ()> + Send {
     async move {
         let _open = shared.metrics.count_connection(ConnectionTransport::WebSocket);
         opened.state.receive_bytes(&mem::take(&mut opened.early), now());
@@ -54,7 +55,7 @@ pub fn serve<S: Stream>(mut opened: Opened<S>, shared: Arc<ListenerContext>) -> 
 }
 
 /// Ends a WebSocket: disconnects its agents, then does the closing handshake (RFC 6455 §7.1, CONN-04, CONN-05).
-async fn end<S: Stream>(opened: Opened<S>, closure: WebSocketClosure, shared: &ListenerContext) {
+async fn end<S: Stream>(opened: Opened<S>, closure: WebSocketClosure, shared: &ListenerState) {
     let Opened { mut stream, state, connection, slot: _slot, .. } = opened;
     drop(state);
     let (cause, frame) = match closure {
@@ -80,7 +81,7 @@ async fn run<S: Stream>(
     stream: &mut S,
     state: &mut WebSocketState,
     connection: &Connection,
-    shared: &ListenerContext,
+    shared: &ListenerState,
 ) -> WebSocketClosure {
     // These futures outlive each message, so a heartbeat registers no waker and resets no timer.
     let mut signalled = pin!(connection.signalled());
@@ -182,7 +183,7 @@ async fn flush<S: Stream>(
     stream: &mut S,
     state: &mut WebSocketState,
     connection: &Connection,
-    shared: &ListenerContext,
+    shared: &ListenerState,
 ) -> Result<(), WebSocketClosure> {
     let mut overdue = pin!(close_timeout(connection, shared));
     while let Some(outgoing) = state.next_outgoing() {
@@ -199,18 +200,14 @@ async fn flush<S: Stream>(
 }
 
 /// Waits until the connection must close and the peer has had its time to read the queued frames.
-async fn close_timeout(connection: &Connection, shared: &ListenerContext) -> CloseReason {
+async fn close_timeout(connection: &Connection, shared: &ListenerState) -> CloseReason {
     let reason = connection.wait_for_close().await;
     tokio::time::sleep(shared.limits.close_timeout).await;
     reason
 }
 
 /// Writes one frame. The timeout applies to each write, not to the whole frame.
-async fn write<S: Stream>(
-    stream: &mut S,
-    outgoing: Outgoing,
-    shared: &ListenerContext,
-) -> Result<(), WebSocketClosure> {
+async fn write<S: Stream>(stream: &mut S, outgoing: Outgoing, shared: &ListenerState) -> Result<(), WebSocketClosure> {
     let traffic = &shared.websocket_traffic;
     if let Outgoing::Message(_) = outgoing {
         traffic.messages_sent.inc();

@@ -5,7 +5,7 @@ use std::{mem, sync::Arc};
 use bytes::Bytes;
 
 use self::WebSocketDecodeError::Protocol;
-use super::super::{
+use crate::{
     connection::CloseReason,
     message_memory::{MessageBuffer, MessageMemory, StoreError},
 };

@@ -11,7 +11,7 @@ use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
 
-use super::super::stream::{PrefixedStream, Stream, forward_writes};
+use crate::stream::{PrefixedStream, Stream, forward_writes};
 
 /// Bytes that a peer may send without completing a record or a handshake message. TLS buffers incomplete data, up to 64
 /// KiB, and 15,000 peers that never complete it must not fill the memory. The largest record has 18,437 bytes (RFC 5246

@@ -15,7 +15,7 @@ use tokio::{
     time::sleep_until,
 };
 
-use super::{limits::Limits, listener_context::now};
+use super::{clock::now, limits::Limits};
 
 /// Open connections above [`Limits::connections`] that cannot become WebSockets. A full replica uses them to answer
 /// requests.
@@ -23,7 +23,7 @@ pub const EXTRA_CONNECTIONS: usize = 256;
 
 /// Counts open connections and limits the rate of new ones.
 #[derive(Debug)]
-pub struct Admission {
+pub struct ConnectionLimiter {
     open: Arc<Mutex<OpenConnections>>,
     unreported: Arc<Mutex<FairShares>>,
     /// The places of the handshakes that wait for their turn.
@@ -74,7 +74,7 @@ impl Drop for UnreportedPermit {
     }
 }
 
-impl Admission {
+impl ConnectionLimiter {
     /// Creates the state of a listener without connections.
     pub fn new(limits: &Limits) -> Self {
         let rate = limits.handshakes_per_second.max(1);
@@ -199,41 +199,40 @@ mod tests {
 
     #[test]
     fn evicts_the_connection_with_the_oldest_valid_request() {
-        let admission = Admission::new(&Limits { connections: 1, ..Limits::default() });
-        let (websocket, polls, silent) = (admission.slot(), admission.slot(), admission.slot());
+        let limiter = ConnectionLimiter::new(&Limits { connections: 1, ..Limits::default() });
+        let (websocket, polls, silent) = (limiter.slot(), limiter.slot(), limiter.slot());
         assert!(websocket.convert_to_websocket(ShareKey::default()));
         polls.postpone_eviction();
-        let others: Vec<_> = (0..EXTRA_CONNECTIONS - 2).map(|_| admission.slot()).collect();
+        let others: Vec<_> = (0..EXTRA_CONNECTIONS - 2).map(|_| limiter.slot()).collect();
         assert!(!has_to_go(&silent), "all places are taken, and no more");
-        let newcomer = admission.slot();
+        let newcomer = limiter.slot();
         assert!(has_to_go(&silent) && !silent.convert_to_websocket(ShareKey::default()));
         drop(silent);
-        let _next = admission.slot();
+        let _next = limiter.slot();
         assert!(has_to_go(&polls));
         assert!(![&websocket, &newcomer].into_iter().chain(&others).any(has_to_go));
     }
 
     #[test]
     fn limits_open_websockets_to_the_connection_limit() {
-        let admission = Admission::new(&Limits { connections: 1, ..Limits::default() });
-        let (first, second) = (admission.slot(), admission.slot());
+        let limiter = ConnectionLimiter::new(&Limits { connections: 1, ..Limits::default() });
+        let (first, second) = (limiter.slot(), limiter.slot());
         assert!(first.convert_to_websocket(ShareKey::default()) && !second.convert_to_websocket(ShareKey::default()));
         drop(first);
         assert!(second.convert_to_websocket(ShareKey::default()));
         drop(second);
-        assert_eq!(admission.state().0, 0);
+        assert_eq!(limiter.state().0, 0);
     }
 
     #[test]
     fn reported_websocket_frees_a_slot_for_the_next_one() {
-        let admission = Admission::new(&Limits { unreported: 1, ..Limits::default() });
-        let first = admission.unreported(ShareKey::default());
+        let limiter = ConnectionLimiter::new(&Limits { unreported: 1, ..Limits::default() });
+        let first = limiter.unreported(ShareKey::default());
         assert!(first.is_some());
         assert!(
-            admission.unreported(ShareKey::default()).is_none()
-                && admission.has_too_many_unreported(ShareKey::default())
+            limiter.unreported(ShareKey::default()).is_none() && limiter.has_too_many_unreported(ShareKey::default())
         );
         drop(first);
-        assert!(admission.unreported(ShareKey::default()).is_some());
+        assert!(limiter.unreported(ShareKey::default()).is_some());
     }
 }

@@ -63,7 +63,7 @@ async fn malformed_messages_do_not_count_as_a_report() {
     let mut client = harness.open().await;
     client.send(b"undecodable").await;
     assert_eq!(client.message().await, "BAD_REQUEST");
-    assert!(harness.shared.admission.has_too_many_unreported(ShareKey::default()));
+    assert!(harness.shared.limiter.has_too_many_unreported(ShareKey::default()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,11 +14,11 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 /// not block. TLS itself checks that the client owns the private key.
 ///
 /// The server does not call it when a client resumes a session. The session keeps the certificates of its full
-/// handshake for up to twelve hours. Code that authenticates a client by [`super::super::Peer::certificates`] must
+/// handshake for up to twelve hours. Code that authenticates a client by [`crate::Peer::certificates`] must
 /// therefore verify them again.
 pub trait ClientCertificates: fmt::Debug + Send + Sync + 'static {
     /// Verifies a certificate. `intermediates` are the other certificates that the client sent, in any order and
-    /// possibly more than necessary. `remote` is the client's address, as in [`super::super::Peer::address`].
+    /// possibly more than necessary. `remote` is the client's address, as in [`crate::Peer::address`].
     fn verify(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -11,15 +11,15 @@ use opamp::{
 };
 
 use super::{
-    super::{
-        admission::UnreportedPermit,
-        agents::{ConnectionAction, Exchange},
-        connection::{CloseReason, Connection},
-        limits::message_cost,
-        listener_context::ListenerContext,
-    },
     decoder::{Decoder, Event, read_short_message},
     encoder::{Outgoing, acknowledgement},
+};
+use crate::{
+    agents::{ConnectionAction, Exchange},
+    connection::{CloseReason, Connection},
+    connection_limiter::UnreportedPermit,
+    limits::message_cost,
+    listener_state::ListenerState,
 };
 
 /// Frames that may wait to be written before the server stops reading: it does no work for a peer that does not read.
@@ -34,7 +34,7 @@ const REQUESTED_PING: &[u8] = b"alive?";
 
 /// The state of one WebSocket. It answers messages in order.
 pub struct WebSocketState {
-    shared: Arc<ListenerContext>,
+    shared: Arc<ListenerState>,
     connection: Arc<Connection>,
     decoder: Decoder,
     /// Received bytes that the server decodes when the connection is no longer paused; at most one read.
@@ -75,7 +75,7 @@ pub enum WebSocketClosure {
 impl WebSocketState {
     /// Creates the state of a new WebSocket that has not reported yet.
     pub fn new(
-        shared: Arc<ListenerContext>,
+        shared: Arc<ListenerState>,
         connection: Arc<Connection>,
         unreported: UnreportedPermit,
         now: Now,
@@ -318,7 +318,7 @@ impl WebSocketState {
 impl Drop for WebSocketState {
     /// Reports the end of the WebSocket, even after a panic.
     fn drop(&mut self) {
-        self.shared.agents.connection_closed(&self.connection, super::super::listener_context::now());
+        self.shared.agents.connection_closed(&self.connection, crate::clock::now());
     }
 }
 
@@ -332,7 +332,7 @@ mod tests {
     use super::{
         super::super::{
             ConnectionTransport, Limits,
-            listener_context::now,
+            clock::now,
             tests::{Harness, client::frame, peer},
         },
         *,
@@ -359,7 +359,7 @@ mod tests {
             let harness = Harness::new(limits);
             let connection =
                 harness.shared.connection(ConnectionTransport::WebSocket, Arc::new(Anonymous), &peer());
-            let unreported = harness.shared.admission.unreported(ShareKey::default()).unwrap();
+            let unreported = harness.shared.limiter.unreported(ShareKey::default()).unwrap();
             let mut time = now();
             let mut state = WebSocketState::new(Arc::clone(&harness.shared), connection, unreported, time);
             for (piece, milliseconds) in pieces {

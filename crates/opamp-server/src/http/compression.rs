@@ -13,7 +13,7 @@ use tokio::{
     task::yield_now,
 };
 
-use super::super::message_memory::{MessageBuffer, StoreError};
+use crate::message_memory::{MessageBuffer, StoreError};
 
 /// Maximum number of large bodies that are compressed or decompressed at the same time: the tables of one encoder need
 /// 270 kB.

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::{admission::EXTRA_CONNECTIONS, limits::Limits};
+use super::{connection_limiter::EXTRA_CONNECTIONS, limits::Limits};
 
 /// File descriptors for other purposes: the API server, the admin port, the runtime and the standard streams.
 const RESERVED: u64 = 128;

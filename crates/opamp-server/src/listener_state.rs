@@ -5,26 +5,22 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use http::request::Parts;
-use jiff::Timestamp;
-use opamp::{
-    session::ConnectionId,
-    time::{Now, Rate},
-};
+use opamp::{session::ConnectionId, time::Rate};
 use rand::RngExt;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::task::TaskTracker;
 
 use super::{
-    admission::Admission,
     agents::{Agents, ConnectionRefusal},
     connection::{AuthenticatedClient, Connection, ConnectionTransport},
+    connection_limiter::ConnectionLimiter,
     drain::Drain,
     endpoint::Endpoint,
-    http::coding::MAX_COMPRESSIONS,
+    http::compression::MAX_COMPRESSIONS,
     limits::Limits,
     message_memory::{MessageBuffer, MessageMemory},
     metrics::{ListenerMetrics, Traffic},
@@ -34,7 +30,7 @@ use super::{
 };
 
 /// The configuration and the shared state of one listener.
-pub struct ListenerContext {
+pub struct ListenerState {
     pub limits: Limits,
     /// The rate of the messages of one connection.
     pub message_rate: Rate,
@@ -44,7 +40,7 @@ pub struct ListenerContext {
     pub proxies: Proxies,
     pub agents: Arc<dyn Agents>,
     pub metrics: ListenerMetrics,
-    pub admission: Admission,
+    pub limiter: ConnectionLimiter,
     pub drain: Drain,
     /// The memory for large messages.
     pub message_memory: Arc<MessageMemory>,
@@ -56,7 +52,7 @@ pub struct ListenerContext {
     next_connection_id: AtomicU64,
 }
 
-impl ListenerContext {
+impl ListenerState {
     pub fn new(endpoint: Endpoint, limits: Limits, agents: Arc<dyn Agents>, metrics: ListenerMetrics) -> Self {
         let Endpoint { address: _, path, tls, proxies } = endpoint;
         Self {
@@ -65,7 +61,7 @@ impl ListenerContext {
             tls,
             proxies,
             agents,
-            admission: Admission::new(&limits),
+            limiter: ConnectionLimiter::new(&limits),
             drain: Drain::new(limits.drains_per_second),
             // Must have space for the largest message together with its compressed form.
             message_memory: Arc::new(MessageMemory::new(
@@ -113,26 +109,4 @@ impl ListenerContext {
         let jitter = rand::rng().random_range(Duration::ZERO..=self.limits.retry_jitter);
         (self.limits.retry_after + jitter).as_millis().div_ceil(1_000).try_into().unwrap_or(u64::MAX)
     }
-}
-
-/// Returns the current monotonic and wall-clock time. Deadlines use the clock of the runtime, which tests can control.
-#[must_use]
-pub fn now() -> Now {
-    let instant = tokio::time::Instant::now().into_std();
-    Now { instant, wall: wall(instant) }
-}
-
-#[cfg(not(any(test, feature = "test-util")))]
-fn wall(_: Instant) -> Timestamp {
-    Timestamp::now()
-}
-
-/// Returns a wall-clock time that advances with the clock of the runtime.
-#[cfg(any(test, feature = "test-util"))]
-fn wall(instant: Instant) -> Timestamp {
-    thread_local! {
-        static BEGIN: (Instant, Timestamp) = (Instant::now(), Timestamp::now());
-    }
-    let (begin, wall) = BEGIN.with(|begin| *begin);
-    wall.checked_add(instant.saturating_duration_since(begin)).unwrap_or(wall)
 }
