@@ -1,5 +1,6 @@
 //! `opamp-operator run`: starts all parts in order, waits for a signal, and stops them in order.
 
+mod admin;
 mod crd_check;
 mod listener_certificate;
 mod settings;
@@ -12,10 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use opamp_server::{
-    self, ClientCertificates, ListenerTls, Server, ServerCertificate,
-    admin::{Admin, AdminPages, Readiness},
-};
+use opamp_server::{self, ClientCertificates, ListenerTls, Server, ServerCertificate};
 use prometheus_client::registry::Registry;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -23,7 +21,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::{listener_certificate::ListenerCertificate, settings::OperatorSettings, task::OperatorTask};
+use self::{
+    admin::{AdminPages, Readiness},
+    listener_certificate::ListenerCertificate,
+    settings::OperatorSettings,
+    task::OperatorTask,
+};
 use crate::{
     agent_status::{agent_cache::AgentCache, metrics::StatusWriterMetrics as WriterMetrics, writer::StatusWriter},
     authentication::Authenticator,
@@ -86,8 +89,6 @@ struct Operator {
     background: Vec<OperatorTask>,
     /// The controllers and the election. They stop in this order, so that no two replicas lead at the same time.
     leader_tasks: [OperatorTask; 2],
-    /// Answers until the process ends.
-    _admin: Admin,
 }
 
 impl Operator {
@@ -108,7 +109,7 @@ impl Operator {
             registry,
             revocations: Box::new(move || trust.snapshot().revocation_list_pem()),
         };
-        let admin = Admin::bind(settings.arguments.admin_listen, pages).await?;
+        admin::start(settings.arguments.admin_listen, pages).await?;
         crd_check::check_installed(&settings.client).await?;
 
         let mut background = serving.start(&settings, fleet_watcher, &alarm);
@@ -130,7 +131,7 @@ impl Operator {
         let election = OperatorTask::start("election", &alarm, |stop| election.run(stop));
         let controllers = OperatorTask::start_future("controllers", &alarm, controllers::run(context, leading));
         let leader_tasks = [controllers, election];
-        Ok(Self { settings, serving, server, certificate, readiness, alarm, background, leader_tasks, _admin: admin })
+        Ok(Self { settings, serving, server, certificate, readiness, alarm, background, leader_tasks })
     }
 
     /// Serves agents until `stop` is cancelled by a signal or because a task has failed.

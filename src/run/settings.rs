@@ -128,7 +128,7 @@ impl OperatorSettings {
             drains_per_second: rate(given.drain_rate),
             ..opamp_server::Limits::default()
         };
-        let descriptors = raise_descriptor_limit()?;
+        let descriptors = raise_descriptor_limit().context("cannot raise the limit of open files")?;
         Ok(limits.within_descriptors(descriptors))
     }
 

@@ -11,7 +11,7 @@ use super::{
     metrics::{GaugeGuard, TlsOutcome},
     peer::{Peer, Protection},
     proxies::{CertificateHeader, ProxyProtocol, read_address},
-    stream::{PrefixedStream, Stream, linger, read_first_bytes},
+    stream::{Stream, linger},
     tls::{FailedTlsHandshake, ListenerTls, TlsConnection, perform_handshake},
 };
 
@@ -65,17 +65,13 @@ async fn read_client_address<S: Stream>(
 
 /// Performs the TLS handshake within its time limit.
 async fn accept_tls<S: Stream>(
-    mut stream: S,
+    stream: S,
     address: SocketAddr,
     tls: &ListenerTls,
     shared: &ListenerState,
 ) -> Option<TlsConnection<S>> {
     let _open = GaugeGuard::new(&shared.metrics.tls_handshakes_open);
-    let handshake = async {
-        let first = read_first_bytes(&mut stream).await;
-        perform_handshake(tls, address, PrefixedStream::new(first, stream)).await
-    };
-    let outcome = timeout(shared.limits.tls_timeout, handshake).await;
+    let outcome = timeout(shared.limits.tls_timeout, perform_handshake(tls, address, stream)).await;
     let (protected, outcome, rest) = match outcome {
         Ok(Ok((stream, outcome))) => (Some(stream), outcome, None),
         Ok(Err(FailedTlsHandshake { outcome, stream: rest })) => (None, outcome, rest),
@@ -86,8 +82,7 @@ async fn accept_tls<S: Stream>(
         tracing::debug!(remote = %address, ?outcome, "TLS handshake failed");
     }
     if let Some(mut rest) = rest {
-        // Drop the connection if the peer does not close it in time.
-        let _ = timeout(shared.limits.close_timeout, linger(&mut rest)).await;
+        linger(&mut rest, shared.limits.close_timeout).await;
     }
     protected
 }

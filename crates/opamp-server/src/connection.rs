@@ -5,13 +5,14 @@ use std::{
     fmt,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
+    task::Waker,
 };
 
+use futures::task::AtomicWaker;
 use opamp::{session::ConnectionId, shares::ShareKey};
-use tokio::sync::{Notify, SetOnce};
 
 use super::peer::Protection;
 
@@ -59,10 +60,10 @@ pub struct Connection {
 
 #[derive(Debug, Default)]
 struct ConnectionSignals {
-    changed: Notify,
+    task: AtomicWaker,
     wake: AtomicBool,
     ping: AtomicBool,
-    close: SetOnce<CloseReason>,
+    close: OnceLock<CloseReason>,
 }
 
 impl Connection {
@@ -86,31 +87,32 @@ impl Connection {
     /// Makes the server call [`super::Agents::pending_messages`] soon.
     pub fn wake(&self) {
         self.signals.wake.store(true, Ordering::Release);
-        self.signals.changed.notify_one();
+        self.signals.task.wake();
     }
 
     /// Sends a ping. The server passes the answer to [`super::Agents::pong`] (AMB-14).
     pub fn ping(&self) {
         self.signals.ping.store(true, Ordering::Release);
-        self.signals.changed.notify_one();
+        self.signals.task.wake();
     }
 
     /// Closes the connection after the queued messages. The peer has [`super::Limits::close_timeout`] to read them. The
     /// reason of the first call applies.
     pub fn close(&self, reason: CloseReason) {
         if self.signals.close.set(reason).is_ok() {
-            self.signals.changed.notify_one();
+            self.signals.task.wake();
         }
     }
 
-    /// Waits for a call to [`Self::wake`], [`Self::ping`] or [`Self::close`]. This method is cancel safe.
-    pub(super) async fn signalled(&self) {
-        self.signals.changed.notified().await;
+    /// Makes the next signal wake the task of the connection. Call it before checking for signals.
+    pub(super) fn register(&self, task: &Waker) {
+        self.signals.task.register(task);
     }
 
-    /// Waits for a call to [`Self::close`] and returns its reason.
-    pub(super) async fn wait_for_close(&self) -> CloseReason {
-        *self.signals.close.wait().await
+    /// Returns whether a call to [`Self::wake`], [`Self::ping`] or [`Self::close`] is pending.
+    pub(super) fn is_signalled(&self) -> bool {
+        let ConnectionSignals { wake, ping, close, task: _ } = &self.signals;
+        wake.load(Ordering::Acquire) || ping.load(Ordering::Acquire) || close.get().is_some()
     }
 
     /// Returns whether [`Self::wake`] was called since the last check. The server uses this method, and so do tests

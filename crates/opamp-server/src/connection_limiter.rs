@@ -24,7 +24,8 @@ pub const EXTRA_CONNECTIONS: usize = 256;
 /// Counts open connections and limits the rate of new ones.
 #[derive(Debug)]
 pub struct ConnectionLimiter {
-    open: Arc<Mutex<OpenConnections>>,
+    evictable: Arc<Mutex<EvictableConnections>>,
+    websockets: Arc<Mutex<FairShares>>,
     unreported: Arc<Mutex<FairShares>>,
     /// The places of the handshakes that wait for their turn.
     handshake_places: Semaphore,
@@ -33,42 +34,39 @@ pub struct ConnectionLimiter {
     handshake_rate: Rate,
 }
 
-/// All open connections.
-#[derive(Debug)]
-struct OpenConnections {
-    websockets: FairShares,
+/// Connections that are not WebSockets, ordered by the time of their last valid request, or by their start if there
+/// was none. The server evicts the first one first.
+#[derive(Debug, Default)]
+struct EvictableConnections {
     next: u64,
-    /// Connections that are not WebSockets, ordered by the time of their last valid request, or by their start if there
-    /// was none. The server evicts the first one first.
-    evictable: BTreeMap<u64, Arc<Notify>>,
+    by_number: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// The slot of an open connection. Dropping it releases the slot.
+/// The slot of a connection that is not a WebSocket. Dropping it releases the slot.
 ///
-/// A WebSocket keeps its slot. When all slots are in use, the server evicts one of the other connections for each new
-/// one, so that a client that only opens connections cannot lock out others.
+/// When all slots are in use, the server evicts one of these connections for each new one, so that a client that only
+/// opens connections cannot lock out others.
 #[derive(Debug)]
 pub struct Slot {
-    open: Arc<Mutex<OpenConnections>>,
-    kind: Mutex<ConnectionKind>,
-    gives_way: Arc<Notify>,
+    evictable: Arc<Mutex<EvictableConnections>>,
+    number: Mutex<u64>,
+    eviction: Arc<Notify>,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum ConnectionKind {
-    WebSocket(ShareKey),
-    /// The number of the connection in [`OpenConnections::evictable`].
-    Other(u64),
-}
-
-/// The permission for a WebSocket that has not reported yet. Dropping it releases the permission.
+/// One unit of a limit that clients share. Dropping it releases the unit.
 #[derive(Debug)]
-pub struct UnreportedPermit {
+pub struct SharePermit {
     shares: Arc<Mutex<FairShares>>,
     client: ShareKey,
 }
 
-impl Drop for UnreportedPermit {
+impl SharePermit {
+    fn acquire(shares: &Arc<Mutex<FairShares>>, client: ShareKey) -> Option<Self> {
+        shares.lock().acquire(client).then(|| Self { shares: Arc::clone(shares), client })
+    }
+}
+
+impl Drop for SharePermit {
     fn drop(&mut self) {
         self.shares.lock().release(self.client);
     }
@@ -80,10 +78,9 @@ impl ConnectionLimiter {
         let rate = limits.handshakes_per_second.max(1);
         let served_in_time = limits.handshake_wait.as_millis() * u128::from(rate) / 1_000;
         let places = limits.handshake_queue.min(usize::try_from(served_in_time).unwrap_or(usize::MAX));
-        let open =
-            OpenConnections { websockets: FairShares::new(limits.connections), next: 0, evictable: BTreeMap::new() };
         Self {
-            open: Arc::new(Mutex::new(open)),
+            evictable: Arc::default(),
+            websockets: Arc::new(Mutex::new(FairShares::new(limits.connections))),
             unreported: Arc::new(Mutex::new(FairShares::new(limits.unreported))),
             handshake_places: Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS)),
             handshakes: tokio::sync::Mutex::default(),
@@ -94,15 +91,22 @@ impl ConnectionLimiter {
 
     /// Returns the slot for a new connection. If all slots are in use, the server evicts another connection.
     pub fn slot(&self) -> Slot {
-        let gives_way = Arc::new(Notify::new());
-        let mut open = self.open.lock();
-        if open.websockets.taken() + open.evictable.len() >= open.websockets.limit() + EXTRA_CONNECTIONS
-            && let Some((_, oldest)) = open.evictable.pop_first()
+        let (mut evictable, websockets) = (self.evictable.lock(), self.websockets.lock());
+        if websockets.taken() + evictable.by_number.len() >= websockets.limit() + EXTRA_CONNECTIONS
+            && let Some((_, oldest)) = evictable.by_number.pop_first()
         {
             oldest.notify_one();
         }
-        let kind = Mutex::new(ConnectionKind::Other(open.add_evictable(Arc::clone(&gives_way))));
-        Slot { open: Arc::clone(&self.open), kind, gives_way }
+        let eviction = Arc::new(Notify::new());
+        let number = Mutex::new(evictable.push(Arc::clone(&eviction)));
+        Slot { evictable: Arc::clone(&self.evictable), number, eviction }
+    }
+
+    /// Exchanges a slot for the permit of a WebSocket, which is never evicted. Returns `None` if too many WebSockets
+    /// are open, or if the server is already evicting the connection.
+    pub fn websocket(&self, slot: &Slot, client: ShareKey) -> Option<SharePermit> {
+        let permit = SharePermit::acquire(&self.websockets, client)?;
+        self.evictable.lock().by_number.remove(&slot.number.lock()).map(|_| permit)
     }
 
     /// Waits for the turn of a new handshake. Returns `false` at once if too many are already waiting. A client that
@@ -117,11 +121,8 @@ impl ConnectionLimiter {
     }
 
     /// Returns the permission for one more WebSocket of this client, or `None` if too many have not reported yet.
-    pub fn unreported(&self, client: ShareKey) -> Option<UnreportedPermit> {
-        self.unreported
-            .lock()
-            .acquire(client)
-            .then(|| UnreportedPermit { shares: Arc::clone(&self.unreported), client })
+    pub fn unreported(&self, client: ShareKey) -> Option<SharePermit> {
+        SharePermit::acquire(&self.unreported, client)
     }
 
     /// Returns whether [`Self::unreported`] would currently return `None`.
@@ -132,58 +133,39 @@ impl ConnectionLimiter {
     /// Returns the number of open connections, and how many more WebSockets without a report may be open.
     #[cfg(test)]
     pub fn state(&self) -> (usize, usize) {
-        let (open, unreported) = (self.open.lock(), self.unreported.lock());
-        (open.websockets.taken() + open.evictable.len(), unreported.limit() - unreported.taken())
+        let open = self.evictable.lock().by_number.len() + self.websockets.lock().taken();
+        let unreported = self.unreported.lock();
+        (open, unreported.limit() - unreported.taken())
     }
 }
 
-impl OpenConnections {
+impl EvictableConnections {
     /// Adds a connection as the last one to evict, and returns its number.
-    fn add_evictable(&mut self, gives_way: Arc<Notify>) -> u64 {
-        let number = self.next;
+    fn push(&mut self, eviction: Arc<Notify>) -> u64 {
         self.next += 1;
-        self.evictable.insert(number, gives_way);
-        number
+        self.by_number.insert(self.next, eviction);
+        self.next
     }
 }
 
 impl Slot {
     /// Makes this connection the last one to evict, because a valid request has arrived.
     pub fn postpone_eviction(&self) {
-        let (mut open, mut kind) = (self.open.lock(), self.kind.lock());
-        if let ConnectionKind::Other(number) = *kind
-            && let Some(gives_way) = open.evictable.remove(&number)
-        {
-            *kind = ConnectionKind::Other(open.add_evictable(gives_way));
+        let (mut evictable, mut number) = (self.evictable.lock(), self.number.lock());
+        if let Some(eviction) = evictable.by_number.remove(&number) {
+            *number = evictable.push(eviction);
         }
     }
 
-    /// Converts this slot to a WebSocket slot of the client. Returns false if too many WebSockets are open, or if the
-    /// server is already evicting the connection.
-    pub fn convert_to_websocket(&self, client: ShareKey) -> bool {
-        let (mut open, mut kind) = (self.open.lock(), self.kind.lock());
-        let ConnectionKind::Other(number) = *kind else { return true };
-        let is_kept = open.evictable.contains_key(&number) && open.websockets.acquire(client);
-        if is_kept {
-            open.evictable.remove(&number);
-            *kind = ConnectionKind::WebSocket(client);
-        }
-        is_kept
-    }
-
-    /// Waits until the server evicts the connection to make room for others.
+    /// Waits until the server evicts the connection.
     pub async fn evicted(&self) {
-        self.gives_way.notified().await;
+        self.eviction.notified().await;
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let (mut open, kind) = (self.open.lock(), self.kind.lock());
-        match *kind {
-            ConnectionKind::WebSocket(client) => open.websockets.release(client),
-            ConnectionKind::Other(number) => drop(open.evictable.remove(&number)),
-        }
+        self.evictable.lock().by_number.remove(self.number.get_mut());
     }
 }
 
@@ -193,7 +175,7 @@ mod tests {
 
     use super::*;
 
-    fn has_to_go(slot: &Slot) -> bool {
+    fn is_evicted(slot: &Slot) -> bool {
         slot.evicted().now_or_never().is_some()
     }
 
@@ -201,26 +183,26 @@ mod tests {
     fn evicts_the_connection_with_the_oldest_valid_request() {
         let limiter = ConnectionLimiter::new(&Limits { connections: 1, ..Limits::default() });
         let (websocket, polls, silent) = (limiter.slot(), limiter.slot(), limiter.slot());
-        assert!(websocket.convert_to_websocket(ShareKey::default()));
+        let _permit = limiter.websocket(&websocket, ShareKey::default()).unwrap();
         polls.postpone_eviction();
         let others: Vec<_> = (0..EXTRA_CONNECTIONS - 2).map(|_| limiter.slot()).collect();
-        assert!(!has_to_go(&silent), "all places are taken, and no more");
+        assert!(!is_evicted(&silent), "all places are taken, and no more");
         let newcomer = limiter.slot();
-        assert!(has_to_go(&silent) && !silent.convert_to_websocket(ShareKey::default()));
+        assert!(is_evicted(&silent) && limiter.websocket(&silent, ShareKey::default()).is_none());
         drop(silent);
         let _next = limiter.slot();
-        assert!(has_to_go(&polls));
-        assert!(![&websocket, &newcomer].into_iter().chain(&others).any(has_to_go));
+        assert!(is_evicted(&polls));
+        assert!(![&websocket, &newcomer].into_iter().chain(&others).any(is_evicted));
     }
 
     #[test]
     fn limits_open_websockets_to_the_connection_limit() {
         let limiter = ConnectionLimiter::new(&Limits { connections: 1, ..Limits::default() });
         let (first, second) = (limiter.slot(), limiter.slot());
-        assert!(first.convert_to_websocket(ShareKey::default()) && !second.convert_to_websocket(ShareKey::default()));
-        drop(first);
-        assert!(second.convert_to_websocket(ShareKey::default()));
-        drop(second);
+        let permit = limiter.websocket(&first, ShareKey::default()).unwrap();
+        assert!(limiter.websocket(&second, ShareKey::default()).is_none());
+        drop(permit);
+        assert!(limiter.websocket(&second, ShareKey::default()).is_some());
         assert_eq!(limiter.state().0, 0);
     }
 

@@ -7,14 +7,9 @@ use super::{connection_limiter::EXTRA_CONNECTIONS, limits::Limits};
 /// File descriptors for other purposes: the API server, the admin port, the runtime and the standard streams.
 const RESERVED: u64 = 128;
 
-/// The error when the limit of open files cannot be raised.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot raise the limit of open files")]
-pub struct DescriptorError(#[source] io::Error);
-
 /// Raises the soft limit of open files to the hard limit, and returns the new value.
-pub fn raise_descriptor_limit() -> Result<u64, DescriptorError> {
-    rlimit::increase_nofile_limit(u64::MAX).map_err(DescriptorError)
+pub fn raise_descriptor_limit() -> io::Result<u64> {
+    rlimit::increase_nofile_limit(u64::MAX)
 }
 
 impl Limits {

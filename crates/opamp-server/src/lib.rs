@@ -12,12 +12,10 @@
 //! | `http` | requests, responses and WebSocket handshakes |
 //! | `websocket` | frames and the lifecycle of a WebSocket |
 //! | `connection_limiter`, `limits`, `message_memory`, `drain` | limit connections, rates, durations and memory |
-//! | [`admin`] | `/healthz`, `/readyz`, `/metrics` and `/crl` on a separate port |
 //!
 //! One task serves each connection, without channels. Other tasks signal it through its [`Connection`].
 
 mod accept;
-pub mod admin;
 mod agents;
 mod clock;
 mod connection;
@@ -41,7 +39,7 @@ pub use agents::{Agents, ConnectionAction, ConnectionRefusal, Exchange};
 pub use clock::now;
 pub use connection::{AuthenticatedClient, CloseReason, Connection, ConnectionTransport};
 pub use endpoint::Endpoint;
-pub use file_descriptors::{DescriptorError, raise_descriptor_limit};
+pub use file_descriptors::raise_descriptor_limit;
 pub use limits::Limits;
 pub use listener::{BindError, Drained, Server};
 pub use metrics::ListenerMetrics;

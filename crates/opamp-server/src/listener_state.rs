@@ -20,7 +20,6 @@ use super::{
     connection_limiter::ConnectionLimiter,
     drain::Drain,
     endpoint::Endpoint,
-    http::compression::MAX_COMPRESSIONS,
     limits::Limits,
     message_memory::{MessageBuffer, MessageMemory},
     metrics::{ListenerMetrics, Traffic},
@@ -28,6 +27,10 @@ use super::{
     proxies::Proxies,
     tls::ListenerTls,
 };
+
+/// Maximum number of large bodies that are compressed or decompressed at the same time: the tables of one encoder need
+/// 270 kB.
+const MAX_COMPRESSIONS: usize = 8;
 
 /// The configuration and the shared state of one listener.
 pub struct ListenerState {

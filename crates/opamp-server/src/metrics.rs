@@ -33,7 +33,7 @@ pub struct ListenerMetrics {
     pub server_certificate_not_after: Gauge,
     /// Server certificates that the listener could not use.
     pub server_certificate_failures: Counter,
-    /// Connections from trusted proxies without a valid PROXY header.
+    /// Missing or invalid PROXY headers.
     pub proxy_header_errors: Counter,
     /// HTTP responses by status code, including rejected handshakes.
     pub responses: Count<u16>,
@@ -103,8 +103,6 @@ pub enum TlsOutcome {
     TooSlow,
     /// The connection ended during the handshake.
     Lost,
-    /// An internal error: the server could not create its TLS configuration.
-    ConfigurationError,
 }
 
 impl EncodeLabelValue for ConnectionTransport {
@@ -117,52 +115,37 @@ impl ListenerMetrics {
     /// Creates the metrics and adds them to `registry` with the prefix `opamp_operator_`.
     #[must_use]
     pub fn register(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
+        let result = Self::default();
+        let metrics = result.clone();
         let registry = registry.sub_registry_with_prefix("opamp_operator");
-        registry.register("connections", "Open connections", metrics.connections.clone());
-        registry.register("handshakes_waiting", "Waiting WebSocket handshakes", metrics.handshakes_waiting.clone());
-        registry.register("handshakes", "WebSocket handshakes by outcome", metrics.handshakes.clone());
-        metrics.register_tls(registry);
-        registry.register("http_responses", "HTTP responses by status code", metrics.responses.clone());
-        registry.register("messages_received", "OpAMP messages received", metrics.messages_received.clone());
-        registry.register("messages_sent", "OpAMP messages sent", metrics.messages_sent.clone());
-        registry.register("received_bytes", "Bytes received from agents", metrics.bytes_received.clone());
-        registry.register("sent_bytes", "Bytes sent to agents", metrics.bytes_sent.clone());
-        registry.register("violations", "Protocol violations by rule", metrics.violations.clone());
-        registry.register("websocket_closes", "Closed WebSockets by cause", metrics.closes.clone());
-        registry.register(
-            "http_timeouts",
-            "HTTP connections closed because of a timeout or to make room for newer ones",
-            metrics.timeouts.clone(),
-        );
-        registry.register(
-            "uid_header_mismatches",
-            "OpAMP-Instance-UID headers that differ from the instance_uid of the message",
-            metrics.uid_header_mismatches.clone(),
-        );
-        registry.register("accept_errors", "Failed attempts to accept a connection", metrics.accept_errors.clone());
-        metrics
-    }
-
-    fn register_tls(&self, registry: &mut Registry) {
-        registry.register("tls_handshakes_open", "TLS handshakes in progress", self.tls_handshakes_open.clone());
-        registry.register("tls_handshakes", "TLS handshakes by outcome", self.tls_handshakes.clone());
-        registry.register("listener_tls", "1 if the listener uses TLS, 0 otherwise", self.listener_tls.clone());
+        registry.register("connections", "Open connections", metrics.connections);
+        registry.register("handshakes_waiting", "Waiting WebSocket handshakes", metrics.handshakes_waiting);
+        registry.register("handshakes", "WebSocket handshakes by outcome", metrics.handshakes);
+        registry.register("http_responses", "HTTP responses by status code", metrics.responses);
+        registry.register("messages_received", "OpAMP messages received", metrics.messages_received);
+        registry.register("messages_sent", "OpAMP messages sent", metrics.messages_sent);
+        registry.register("received_bytes", "Bytes received from agents", metrics.bytes_received);
+        registry.register("sent_bytes", "Bytes sent to agents", metrics.bytes_sent);
+        registry.register("violations", "Protocol violations by rule", metrics.violations);
+        registry.register("websocket_closes", "Closed WebSockets by cause", metrics.closes);
+        registry.register("http_timeouts", "HTTP connections that timed out or were evicted", metrics.timeouts);
+        registry.register("uid_header_mismatches", "Wrong OpAMP-Instance-UID headers", metrics.uid_header_mismatches);
+        registry.register("accept_errors", "Failed attempts to accept a connection", metrics.accept_errors);
+        registry.register("tls_handshakes_open", "TLS handshakes in progress", metrics.tls_handshakes_open);
+        registry.register("tls_handshakes", "TLS handshakes by outcome", metrics.tls_handshakes);
+        registry.register("listener_tls", "1 if the listener uses TLS, 0 otherwise", metrics.listener_tls);
         registry.register(
             "server_certificate_not_after_seconds",
             "Expiry of the listener's certificate as a Unix timestamp in seconds",
-            self.server_certificate_not_after.clone(),
+            metrics.server_certificate_not_after,
         );
         registry.register(
             "server_certificate_failures",
             "Invalid certificates for the listener",
-            self.server_certificate_failures.clone(),
+            metrics.server_certificate_failures,
         );
-        registry.register(
-            "proxy_header_errors",
-            "Connections from trusted proxies without a valid PROXY header",
-            self.proxy_header_errors.clone(),
-        );
+        registry.register("proxy_header_errors", "Missing or invalid PROXY headers", metrics.proxy_header_errors);
+        result
     }
 
     /// Counts an open connection until the result is dropped.

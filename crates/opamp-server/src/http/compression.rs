@@ -13,11 +13,8 @@ use tokio::{
     task::yield_now,
 };
 
+use super::rejection::Rejection;
 use crate::message_memory::{MessageBuffer, StoreError};
-
-/// Maximum number of large bodies that are compressed or decompressed at the same time: the tables of one encoder need
-/// 270 kB.
-pub const MAX_COMPRESSIONS: usize = 8;
 
 /// Bytes that are compressed or decompressed before the task yields: at most a few milliseconds of work, even if the
 /// data is malicious.
@@ -32,32 +29,18 @@ pub enum Coding {
     Gzip,
 }
 
-/// Why the server cannot decompress a body.
-#[derive(Debug, thiserror::Error)]
-pub enum CodingError {
-    /// The server does not support this encoding. RFC 9110 §8.4 defines several.
-    #[error("Content-Encoding must be gzip or identity")]
-    Unknown,
-    /// The body is not valid gzip.
-    #[error("the body is not valid gzip")]
-    Corrupt(#[source] io::Error),
-    /// The decompressed body is too large, or newer messages needed its memory.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
-
 /// Returns the encoding of a request by its `Content-Encoding`.
-pub fn of_request(headers: &HeaderMap) -> Result<Coding, CodingError> {
+pub fn of_request(headers: &HeaderMap) -> Result<Coding, Rejection> {
     let mut codings = headers.get_all(header::CONTENT_ENCODING).iter();
     let (first, second) = (codings.next(), codings.next());
     if second.is_some() {
-        return Err(CodingError::Unknown);
+        return Err(Rejection::UnknownCoding);
     }
     match first.map(|value| value.as_bytes().trim_ascii()) {
         None | Some(b"") => Ok(Coding::Identity),
         Some(name) if name.eq_ignore_ascii_case(b"identity") => Ok(Coding::Identity),
         Some(name) if name.eq_ignore_ascii_case(b"gzip") || name.eq_ignore_ascii_case(b"x-gzip") => Ok(Coding::Gzip),
-        Some(_) => Err(CodingError::Unknown),
+        Some(_) => Err(Rejection::UnknownCoding),
     }
 }
 
@@ -87,7 +70,7 @@ fn is_refused(parameters: &str) -> bool {
 }
 
 /// Decompresses a body into `stored`. Stops at the size limit of `stored`.
-pub async fn inflate(body: MessageBuffer, stored: MessageBuffer, coders: &Semaphore) -> Result<Bytes, CodingError> {
+pub async fn inflate(body: MessageBuffer, stored: MessageBuffer, coders: &Semaphore) -> Result<Bytes, Rejection> {
     // While it waits for its turn, the body can lose its memory to newer messages.
     let _turn = acquire_permit(body.len(), coders).await;
     let body = body.finish()?;
@@ -108,8 +91,8 @@ async fn acquire_permit(bytes: usize, coders: &Semaphore) -> Option<SemaphorePer
     if bytes > SLICE_BYTES { coders.acquire().await.ok() } else { None }
 }
 
-fn failure(error: io::Error) -> CodingError {
-    error.downcast::<StoreError>().map_or_else(CodingError::Corrupt, CodingError::Store)
+fn failure(error: io::Error) -> Rejection {
+    error.downcast::<StoreError>().map_or_else(Rejection::CorruptGzip, Rejection::Store)
 }
 
 /// Compresses the parts of a body into one. Uses fast compression, because each reply is compressed separately.
@@ -135,7 +118,7 @@ mod tests {
 
     use super::{super::super::message_memory::MessageMemory, *};
 
-    async fn inflated(body: &[u8], limit: usize) -> Result<Bytes, CodingError> {
+    async fn inflated(body: &[u8], limit: usize) -> Result<Bytes, Rejection> {
         let memory = Arc::new(MessageMemory::new(8 << 20));
         let mut received = MessageBuffer::new(&memory, usize::MAX);
         received.append(body)?;
@@ -196,7 +179,7 @@ mod tests {
             let whole = [head, tail].concat();
             assert_eq!(inflated(&body, whole.len()).await.unwrap(), whole, "{case}");
             let over = inflated(&body, whole.len() - 1).await;
-            assert!(matches!(over, Err(CodingError::Store(StoreError::TooLarge(_)))), "{case}");
+            assert!(matches!(over, Err(Rejection::Store(StoreError::TooLarge(_)))), "{case}");
         }
     }
 
@@ -204,7 +187,7 @@ mod tests {
     async fn decompression_stops_at_the_size_limit() {
         let bomb = deflated(&vec![0; 64 << 20]).await;
         assert!(bomb.len() < 1 << 20);
-        assert!(matches!(inflated(&bomb, 4096).await, Err(CodingError::Store(StoreError::TooLarge(4096)))));
+        assert!(matches!(inflated(&bomb, 4096).await, Err(Rejection::Store(StoreError::TooLarge(4096)))));
     }
 
     #[tokio::test]
@@ -217,7 +200,7 @@ mod tests {
             ("empty", &[]),
             ("something behind it", &trailing),
         ] {
-            assert!(matches!(inflated(body, 4096).await, Err(CodingError::Corrupt(_))), "{case}");
+            assert!(matches!(inflated(body, 4096).await, Err(Rejection::CorruptGzip(_))), "{case}");
         }
     }
 
@@ -241,7 +224,7 @@ mod tests {
                 std::task::Poll::Pending => turns += 1,
             }
         };
-        assert!(matches!(outcome, Err(CodingError::Corrupt(_))), "the last block is missing");
+        assert!(matches!(outcome, Err(Rejection::CorruptGzip(_))), "the last block is missing");
         assert_eq!(turns, body.len() / SLICE_BYTES);
     }
 }

@@ -1,26 +1,27 @@
 //! Serves one connection with hyper.
 
 use std::{
-    future::{Future, poll_fn},
-    io,
+    convert::Infallible,
+    future::poll_fn,
+    io::{IoSlice, Result},
     pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
-    time::Instant,
 };
 
-use hyper::server::conn::http1;
+use bytes::Bytes;
+use futures::FutureExt as _;
+use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use opamp::time::{Rate, TokenBucket};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::{sleep_until, timeout},
+    time::{sleep_until, timeout_at},
 };
 
 use super::{
     router::Router,
-    upgrade::{self, Handshake},
+    upgrade::{Handshake, serve_handshake},
 };
 use crate::{
     clock::now,
@@ -29,7 +30,7 @@ use crate::{
     listener_state::ListenerState,
     peer::Peer,
     proxies::CertificateHeader,
-    stream::{PrefixedStream, Stream, linger, read_first_bytes},
+    stream::{Stream, linger, poll_read_after, read_some},
 };
 
 /// Maximum size of the head of a request, and hyper's buffer size for bodies: several times the largest common token,
@@ -47,34 +48,12 @@ pub async fn serve<S: Stream>(
     slot: Arc<Slot>,
     shared: Arc<ListenerState>,
 ) {
-    let (open, remote) = (shared.metrics.count_connection(ConnectionTransport::Http), peer.address);
-    let progress = Arc::new(RequestProgress::new(&shared, now().instant));
-    let first = match timeout(shared.limits.head_timeout, read_first_bytes(&mut stream)).await {
-        Ok(first) if !first.is_empty() => first,
-        Ok(_) => return,
-        Err(_) => {
-            shared.metrics.timeouts.inc();
-            return;
-        }
-    };
-    let router = Router {
-        shared: Arc::clone(&shared),
-        peer: Arc::new(peer),
-        certificate_header,
-        slot: Arc::clone(&slot),
-        progress: Arc::clone(&progress),
-    };
-    let stream = PrefixedStream::new(first, stream);
-    let watched = MonitoredStream { stream, progress: Arc::clone(&progress), shared: Arc::clone(&shared) };
-    let mut connection = builder().serve_connection(TokioIo::new(watched), router);
-    let outcome = drive(&mut connection, &progress, &shared).await;
-    let parts = connection.into_parts();
-    let mut stream = parts.io.into_inner().stream.into_stream();
-    drop(open);
+    let router = Router { shared, peer, certificate_header, slot, progress: Mutex::default() };
+    let outcome = drive(&mut stream, &router).await;
+    let Router { shared, slot, peer: Peer { address: remote, .. }, .. } = router;
     match outcome {
-        HttpConnectionOutcome::Handshake(handshake) => {
-            let opening = upgrade::serve_handshake(stream, parts.read_buf, handshake, slot, Arc::clone(&shared));
-            shared.tasks.spawn(opening);
+        HttpConnectionOutcome::Handshake { handshake, early } => {
+            shared.tasks.spawn(serve_handshake(stream, early, handshake, slot, Arc::clone(&shared)));
         }
         HttpConnectionOutcome::TimedOut => {
             shared.metrics.timeouts.inc();
@@ -84,8 +63,7 @@ pub async fn serve<S: Stream>(
             if let Err(error) = result {
                 tracing::debug!(%remote, %error, "an HTTP connection failed");
             }
-            // Drop the connection if the peer does not close it in time.
-            let _ = timeout(shared.limits.close_timeout, linger(&mut stream)).await;
+            linger(&mut stream, shared.limits.close_timeout).await;
         }
     }
 }
@@ -105,184 +83,105 @@ fn builder() -> http1::Builder {
 /// How the work of hyper on a connection ended.
 enum HttpConnectionOutcome {
     Done(hyper::Result<()>),
-    Handshake(Handshake),
+    /// `early` are the bytes that the peer sent directly after its request.
+    Handshake {
+        handshake: Box<Handshake>,
+        early: Vec<u8>,
+    },
     TimedOut,
 }
 
-async fn drive<S: Stream>(
-    connection: &mut http1::Connection<TokioIo<MonitoredStream<S>>, Router>,
-    progress: &RequestProgress,
-    shared: &ListenerState,
-) -> HttpConnectionOutcome {
-    let mut drain = pin!(shared.drain.started());
-    let mut timer = pin!(sleep_until(now().instant.into()));
-    let mut draining = false;
-    poll_fn(|context| {
-        if !draining && drain.as_mut().poll(context).is_ready() {
-            draining = true;
-            Pin::new(&mut *connection).graceful_shutdown();
+/// Runs hyper until the connection ends, times out or requests a WebSocket.
+async fn drive<S: Stream>(stream: &mut S, router: &Router) -> HttpConnectionOutcome {
+    let shared = &router.shared;
+    let _open = shared.metrics.count_connection(ConnectionTransport::Http);
+    let deadline = now().instant + shared.limits.head_timeout;
+    router.progress.lock().deadline = Some(deadline);
+    // hyper allocates its buffers at once, so a silent connection waits without it.
+    let Ok(first) = timeout_at(deadline.into(), read_some(stream)).await else {
+        return HttpConnectionOutcome::TimedOut;
+    };
+    let service = service_fn(|request| router.answer(request).map(Ok::<_, Infallible>).boxed());
+    let mut connection = builder().serve_connection(TokioIo::new(MonitoredStream { first, stream, router }), service);
+    let mut drain = pin!(shared.drain.started().fuse());
+    let mut timer = pin!(sleep_until(deadline.into()));
+    let handshake = poll_fn(|context| {
+        if drain.poll_unpin(context).is_ready() {
+            Pin::new(&mut connection).graceful_shutdown();
         }
-        if let Poll::Ready(result) = connection.poll_without_shutdown(context) {
-            return Poll::Ready(HttpConnectionOutcome::Done(result));
+        // Not `poll_without_shutdown`, which finishes before it has written all of the last response.
+        if let Poll::Ready(result) = connection.poll_unpin(context) {
+            return Poll::Ready(Err(HttpConnectionOutcome::Done(result)));
         }
-        if let Some(handshake) = progress.take_handshake() {
-            return Poll::Ready(HttpConnectionOutcome::Handshake(handshake));
+        let mut progress = router.progress.lock();
+        if let Some(handshake) = progress.handshake.take() {
+            return Poll::Ready(Ok(handshake));
         }
-        let Some(deadline) = progress.deadline() else { return Poll::Pending };
-        if timer.deadline().into_std() != deadline {
-            timer.as_mut().reset(deadline.into());
+        let Some(deadline) = progress.deadline.into_iter().chain(progress.write_deadline).min() else {
+            return Poll::Pending;
+        };
+        timer.as_mut().reset(deadline.into());
+        timer.poll_unpin(context).map(|()| Err(HttpConnectionOutcome::TimedOut))
+    });
+    match handshake.await {
+        // The copy frees hyper's buffer.
+        Ok(handshake) => {
+            HttpConnectionOutcome::Handshake { handshake, early: connection.into_parts().read_buf.to_vec() }
         }
-        timer.as_mut().poll(context).map(|()| HttpConnectionOutcome::TimedOut)
-    })
-    .await
-}
-
-/// The progress of the requests on a connection. The stream, the router and the task that runs both share it.
-pub struct RequestProgress(Mutex<RequestProgressState>);
-
-struct RequestProgressState {
-    phase: Phase,
-    bucket: TokenBucket,
-    handshake: Option<Handshake>,
-}
-
-/// The current phase of a connection, with its deadline.
-enum Phase {
-    /// The server receives the head of a request.
-    Head(Instant),
-    /// The server handles a request, which has separate timeouts.
-    Busy,
-    /// The server writes the response and waits for the next request.
-    Idle(Instant),
-    /// The same as `Idle`, but the peer does not read the response.
-    Stalled { until: Instant, idle_until: Instant },
-}
-
-impl RequestProgress {
-    fn new(shared: &ListenerState, now: Instant) -> Self {
-        let limits = &shared.limits;
-        Self(Mutex::new(RequestProgressState {
-            phase: Phase::Head(now + limits.head_timeout),
-            bucket: TokenBucket::default(),
-            handshake: None,
-        }))
-    }
-
-    /// Records that the head of a request is complete.
-    pub fn request_started(&self) {
-        self.0.lock().phase = Phase::Busy;
-    }
-
-    /// Records that the response is ready. The next request must start before `until`.
-    pub fn response_ready(&self, until: Instant) {
-        self.0.lock().phase = Phase::Idle(until);
-    }
-
-    /// Counts messages towards the rate of the connection. Returns until when the connection exceeds the rate.
-    pub fn charge(&self, messages: u32, rate: Rate) -> Option<Instant> {
-        self.0.lock().bucket.take(messages, rate, now().instant)
-    }
-
-    /// Stores a handshake that opens a WebSocket. hyper no longer handles the connection after that.
-    pub fn store_handshake(&self, handshake: Handshake) {
-        self.0.lock().handshake = Some(handshake);
-    }
-
-    fn take_handshake(&self) -> Option<Handshake> {
-        self.0.lock().handshake.take()
-    }
-
-    /// Records that bytes have arrived. If they start a request, its head must be complete before `until`.
-    fn bytes_received(&self, until: Instant) {
-        let mut state = self.0.lock();
-        if let Phase::Idle(_) = state.phase {
-            state.phase = Phase::Head(until);
-        }
-    }
-
-    /// Records that the peer does not read the response. It must read more before `until`.
-    fn write_blocked(&self, until: Instant) {
-        let mut state = self.0.lock();
-        if let Phase::Idle(idle_until) = state.phase {
-            state.phase = Phase::Stalled { until, idle_until };
-        }
-    }
-
-    /// Records that the peer has read a part of the response.
-    fn write_progressed(&self) {
-        let mut state = self.0.lock();
-        if let Phase::Stalled { idle_until, .. } = state.phase {
-            state.phase = Phase::Idle(idle_until);
-        }
-    }
-
-    fn deadline(&self) -> Option<Instant> {
-        match self.0.lock().phase {
-            Phase::Head(until) | Phase::Idle(until) => Some(until),
-            Phase::Stalled { until, idle_until } => Some(until.min(idle_until)),
-            Phase::Busy => None,
-        }
+        Err(outcome) => outcome,
     }
 }
 
-/// A stream that records when data arrives, and when the peer does not read.
-struct MonitoredStream<S> {
-    stream: PrefixedStream<S>,
-    progress: Arc<RequestProgress>,
-    shared: Arc<ListenerState>,
+/// A stream that records when a request starts, and when the peer does not read.
+struct MonitoredStream<'a, S> {
+    /// Bytes that were read before hyper started.
+    first: Bytes,
+    stream: &'a mut S,
+    router: &'a Router,
 }
 
-impl<S> MonitoredStream<S> {
-    fn record_write<T>(&self, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        match written {
-            Poll::Ready(_) => self.progress.write_progressed(),
-            Poll::Pending => self.progress.write_blocked(now().instant + self.shared.limits.write_timeout),
-        }
+impl<S: Stream> MonitoredStream<'_, S> {
+    fn monitor_write<T>(&mut self, write: impl FnOnce(Pin<&mut S>) -> Poll<T>) -> Poll<T> {
+        let written = write(Pin::new(self.stream));
+        let deadline = &mut self.router.progress.lock().write_deadline;
+        let timeout = self.router.shared.limits.write_timeout;
+        *deadline = written.is_pending().then(|| deadline.unwrap_or_else(|| now().instant + timeout));
         written
     }
 }
 
-impl<S: Stream> AsyncRead for MonitoredStream<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
+impl<S: Stream> AsyncRead for MonitoredStream<'_, S> {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
+        let Self { first, stream, router } = self.get_mut();
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        if buffer.filled().len() > before {
-            self.progress.bytes_received(now().instant + self.shared.limits.head_timeout);
+        ready!(poll_read_after(first, *stream, context, buffer))?;
+        let mut progress = router.progress.lock();
+        if buffer.filled().len() > before && progress.is_idle && progress.write_deadline.is_none() {
+            progress.is_idle = false;
+            progress.deadline = Some(now().instant + router.shared.limits.head_timeout);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: Stream> AsyncWrite for MonitoredStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.record_write(written)
+impl<S: Stream> AsyncWrite for MonitoredStream<'_, S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
+        self.monitor_write(|stream| stream.poll_write(context, bytes))
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // TLS accepts more data than it can write to the socket.
-        let flushed = Pin::new(&mut self.stream).poll_flush(context);
-        self.record_write(flushed)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.record_write(written)
+    fn poll_write_vectored(self: Pin<&mut Self>, context: &mut Context<'_>, parts: &[IoSlice]) -> Poll<Result<usize>> {
+        self.get_mut().monitor_write(|stream| stream.poll_write_vectored(context, parts))
     }
 
     fn is_write_vectored(&self) -> bool {
         self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        self.monitor_write(|stream| stream.poll_flush(context))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        self.monitor_write(|stream| stream.poll_shutdown(context))
     }
 }

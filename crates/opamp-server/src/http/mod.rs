@@ -5,11 +5,9 @@
 //! | [`connection`] | runs hyper on one connection: timeouts, drain and upgrades |
 //! | [`router`] | maps a request to a response or to a WebSocket handshake |
 //! | [`upgrade`] | authenticates a WebSocket handshake, waits for its turn and answers it |
-//! | [`body`] | reads the body of a request within the limits |
 //! | [`compression`] | compresses and decompresses bodies |
 //! | [`rejection`] | error responses |
 
-mod body;
 pub(super) mod compression;
 mod connection;
 mod rejection;

@@ -1,13 +1,7 @@
 //! Error responses.
 
-use http::{HeaderValue, StatusCode, header};
-use hyper::Response;
+use http::{HeaderValue, Response, StatusCode, header};
 
-use super::{
-    body::BodyError,
-    compression::CodingError,
-    router::{OpampHttpResponse, text},
-};
 use crate::{
     agents::ConnectionRefusal,
     message_memory::StoreError,
@@ -37,12 +31,21 @@ pub enum Rejection {
     /// The client is not authenticated or not allowed (AUTH-03).
     #[error(transparent)]
     Refused(#[from] ConnectionRefusal),
-    /// The server could not read the body.
+    /// The body is too large, before or after decompression, or newer messages needed its memory.
     #[error(transparent)]
-    Body(#[from] BodyError),
-    /// The server could not decompress the body.
-    #[error(transparent)]
-    Coding(#[from] CodingError),
+    Store(#[from] StoreError),
+    /// The body did not arrive in time.
+    #[error("the body did not arrive in time")]
+    SlowBody,
+    /// The connection ended before the body was complete, or the framing is wrong.
+    #[error("the body is incomplete")]
+    BrokenBody(#[from] hyper::Error),
+    /// The server does not support this encoding. RFC 9110 §8.4 defines several.
+    #[error("Content-Encoding must be gzip or identity")]
+    UnknownCoding,
+    /// The body is not valid gzip.
+    #[error("the body is not valid gzip")]
+    CorruptGzip(#[source] std::io::Error),
     /// The server has no capacity for the request now (THR-04).
     #[error(transparent)]
     Overload(#[from] Overload),
@@ -74,21 +77,20 @@ impl Rejection {
         match self {
             Self::Path => StatusCode::NOT_FOUND,
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
-            Self::MediaType | Self::Coding(CodingError::Unknown) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            Self::MediaType | Self::UnknownCoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::Handshake(HandshakeError::Version) => StatusCode::UPGRADE_REQUIRED,
             Self::Handshake(HandshakeError::Method | HandshakeError::NoUpgrade | HandshakeError::Key)
             | Self::ClientCertificate(_)
-            | Self::Coding(CodingError::Corrupt(_))
-            | Self::Body(BodyError::Broken(_)) => StatusCode::BAD_REQUEST,
+            | Self::CorruptGzip(_)
+            | Self::BrokenBody(_) => StatusCode::BAD_REQUEST,
             Self::Refused(ConnectionRefusal::Unauthorized { .. }) => StatusCode::UNAUTHORIZED,
             Self::Refused(ConnectionRefusal::Forbidden { .. }) => StatusCode::FORBIDDEN,
             Self::Refused(ConnectionRefusal::TooManyFailures { .. }) => StatusCode::TOO_MANY_REQUESTS,
-            Self::Body(BodyError::Store(error)) | Self::Coding(CodingError::Store(error)) => match error {
-                StoreError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
-                StoreError::OutOfMemory => StatusCode::SERVICE_UNAVAILABLE,
-            },
-            Self::Body(BodyError::TooSlow) => StatusCode::REQUEST_TIMEOUT,
-            Self::Refused(ConnectionRefusal::Unavailable { .. }) | Self::Overload(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Store(StoreError::TooLarge(_)) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::SlowBody => StatusCode::REQUEST_TIMEOUT,
+            Self::Refused(ConnectionRefusal::Unavailable { .. })
+            | Self::Overload(_)
+            | Self::Store(StoreError::OutOfMemory) => StatusCode::SERVICE_UNAVAILABLE,
             Self::NoAnswer => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }
@@ -109,15 +111,18 @@ impl Rejection {
             | Self::MediaType
             | Self::Handshake(_)
             | Self::ClientCertificate(_)
-            | Self::Body(_)
-            | Self::Coding(_)
+            | Self::Store(_)
+            | Self::SlowBody
+            | Self::BrokenBody(_)
+            | Self::UnknownCoding
+            | Self::CorruptGzip(_)
             | Self::NoAnswer => HandshakeOutcome::Malformed,
         }
     }
 
     /// Returns the response. `retry_after` is in seconds. Only responses with status 503 contain it.
-    pub fn reply(&self, retry_after: u64) -> OpampHttpResponse {
-        let mut reply = Response::new(text(self.to_string() + "\n"));
+    pub fn reply(&self, retry_after: u64) -> Response<String> {
+        let mut reply = Response::new(self.to_string() + "\n");
         *reply.status_mut() = self.status();
         let headers = reply.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
@@ -129,7 +134,7 @@ impl Rejection {
         if let Self::Method = self {
             headers.insert(header::ALLOW, HeaderValue::from_static("GET, POST"));
         }
-        if let Self::Coding(CodingError::Unknown) = self {
+        if let Self::UnknownCoding = self {
             headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("gzip, identity"));
         }
         if let Self::Handshake(HandshakeError::Version) = self {

@@ -1,23 +1,20 @@
 //! Routes requests and creates their responses.
 
-use std::{
-    convert::Infallible,
-    future::{Future, pending},
-    pin::Pin,
-    sync::Arc,
-};
+use std::{future::pending, sync::Arc, time::Instant};
 
 use bytes::{Buf, Bytes, buf::Chain};
 use http::{HeaderMap, HeaderValue, Method, Request, header, request::Parts};
-use http_body_util::Full;
-use hyper::{Response, body::Incoming, service::Service};
-use opamp::{InstanceUid, session::Outbound};
-use tokio::time::sleep_until;
+use http_body_util::{BodyExt as _, Full};
+use hyper::{
+    Response,
+    body::{Body as _, Incoming},
+};
+use opamp::{InstanceUid, session::Outbound, time::TokenBucket};
+use parking_lot::Mutex;
+use tokio::time::{sleep_until, timeout};
 
 use super::{
-    body::{self, BodyError},
     compression::{self, Coding},
-    connection::RequestProgress,
     rejection::Rejection,
     upgrade::Handshake,
 };
@@ -27,8 +24,9 @@ use crate::{
     connection_limiter::Slot,
     limits::message_cost,
     listener_state::ListenerState,
+    message_memory::{MessageBuffer, StoreError},
     peer::Peer,
-    proxies::{CertificateHeader, HeaderError, take_certificates},
+    proxies::{CertificateHeader, take_certificates},
     websocket::handshake,
 };
 
@@ -42,61 +40,69 @@ const UID_HEADER: &str = "opamp-instance-uid";
 pub type OpampHttpResponse = Response<Full<Chain<Bytes, Bytes>>>;
 
 /// Answers the requests of one connection.
-#[derive(Clone)]
 pub struct Router {
     pub shared: Arc<ListenerState>,
     /// The peer as the connection identifies it.
-    pub peer: Arc<Peer>,
+    pub peer: Peer,
     pub certificate_header: CertificateHeader,
     pub slot: Arc<Slot>,
-    pub progress: Arc<RequestProgress>,
+    pub progress: Mutex<RequestProgress>,
 }
 
-impl Service<Request<Incoming>> for Router {
-    type Response = OpampHttpResponse;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<OpampHttpResponse, Infallible>> + Send>>;
-
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
-        self.progress.request_started();
-        let router = self.clone();
-        Box::pin(async move {
-            let reply = router.answer(request).await;
-            router.shared.metrics.record_response(reply.status().as_u16());
-            router.progress.response_ready(now().instant + router.shared.limits.keep_alive);
-            Ok(reply)
-        })
-    }
+/// The progress of the requests on a connection. The stream, the router and the task that runs both share it.
+#[derive(Default)]
+pub struct RequestProgress {
+    /// When the head of a request must be complete, or the next request must start. `None` while the router handles a
+    /// request, which has separate timeouts.
+    pub deadline: Option<Instant>,
+    /// Whether the last response is ready and the next request has not started.
+    pub is_idle: bool,
+    /// If the peer does not read the response: when it must have read more.
+    pub write_deadline: Option<Instant>,
+    /// A request that opens a WebSocket. The task takes the connection from hyper and answers it.
+    pub handshake: Option<Box<Handshake>>,
+    bucket: TokenBucket,
 }
 
 impl Router {
-    async fn answer(&self, request: Request<Incoming>) -> OpampHttpResponse {
+    /// Answers one request.
+    pub async fn answer(&self, request: Request<Incoming>) -> OpampHttpResponse {
+        self.set_idle_until(None);
         let (parts, body) = request.into_parts();
         let is_upgrade = parts.method == Method::GET && parts.headers.contains_key(header::UPGRADE);
-        let outcome = self.serve(parts, body).await;
-        outcome.unwrap_or_else(|rejection| {
+        let reply = self.serve(parts, body).await.unwrap_or_else(|rejection| {
             if is_upgrade {
                 self.shared.metrics.record_handshake(rejection.outcome());
             }
             tracing::debug!(remote = %self.peer.address, status = rejection.status().as_u16(), %rejection, "request rejected");
-            rejection.reply(self.shared.retry_after())
-        })
+            rejection.reply(self.shared.retry_after()).map(|text| Full::new(Bytes::from(text).chain(Bytes::new())))
+        });
+        self.shared.metrics.record_response(reply.status().as_u16());
+        self.set_idle_until(Some(now().instant + self.shared.limits.keep_alive));
+        reply
+    }
+
+    fn set_idle_until(&self, deadline: Option<Instant>) {
+        let mut progress = self.progress.lock();
+        (progress.deadline, progress.is_idle) = (deadline, deadline.is_some());
+    }
+
+    /// Counts messages towards the rate of the connection. Returns until when the connection exceeds the rate.
+    fn charge(&self, messages: u32) -> Option<Instant> {
+        self.progress.lock().bucket.take(messages, self.shared.message_rate, now().instant)
     }
 
     /// Serves a request within the message rate of the connection.
     async fn serve(&self, mut parts: Parts, body: Incoming) -> Result<OpampHttpResponse, Rejection> {
-        if let Some(turn) = self.progress.charge(1, self.shared.message_rate) {
+        if let Some(turn) = self.charge(1) {
             sleep_until(turn.into()).await;
         }
-        let peer = self.peer(&mut parts.headers)?;
-        match route(&parts, &self.shared.path)? {
-            None => self.receive(&parts, &peer, body).await,
-            Some(accept) => {
-                // The task of the connection takes it over and answers the request.
-                self.progress.store_handshake(Handshake { accept, request: Box::new(parts), peer });
-                pending().await
-            }
-        }
+        // Behind a proxy, each request of a connection can come from a different client.
+        let forwarded = take_certificates(&mut parts.headers, self.certificate_header)?;
+        let peer = Peer { certificates: forwarded.or_else(|| self.peer.certificates.clone()), ..self.peer };
+        let Some(accept) = route(&parts, &self.shared.path)? else { return self.receive(&parts, &peer, body).await };
+        self.progress.lock().handshake = Some(Box::new(Handshake { accept, request: parts, peer }));
+        pending().await
     }
 
     /// Handles one message and returns the response (HTTP-01, HTTP-02).
@@ -104,16 +110,16 @@ impl Router {
         let principal = self.shared.authenticate(parts, peer).await?;
         self.slot.postpone_eviction();
         let coding = compression::of_request(&parts.headers)?;
-        let received = body::read(body, &self.shared).await?;
         let shared = &self.shared;
+        let received = timeout(shared.limits.body_timeout, self.read(body)).await.or(Err(Rejection::SlowBody))??;
         shared.http_traffic.messages_received.inc();
         shared.http_traffic.received(received.len());
         let payload = match coding {
-            Coding::Identity => received.finish().map_err(BodyError::from)?,
+            Coding::Identity => received.finish()?,
             Coding::Gzip => compression::inflate(received, shared.new_message(), &shared.compression_permits).await?,
         };
         // The request has already counted as one message. The next request waits for the rest.
-        self.progress.charge(message_cost(payload.len()) - 1, shared.message_rate);
+        self.charge(message_cost(payload.len()) - 1);
         let connection = shared.connection(ConnectionTransport::Http, principal, peer);
         let exchange = shared.agents.receive(&connection, payload, now());
         if let Some(violation) = &exchange.violation {
@@ -153,19 +159,18 @@ impl Router {
         reply
     }
 
-    /// Returns the peer of this request. Behind a proxy, each request of a connection can come from a different client.
-    fn peer(&self, headers: &mut HeaderMap) -> Result<Arc<Peer>, HeaderError> {
-        let certificates = take_certificates(headers, self.certificate_header)?;
-        Ok(match certificates {
-            None => Arc::clone(&self.peer),
-            Some(certificates) => Arc::new(Peer { certificates: Some(certificates), ..(*self.peer).clone() }),
-        })
+    /// Reads a body within the limits of size and memory.
+    async fn read(&self, mut body: Incoming) -> Result<MessageBuffer, Rejection> {
+        let limit = self.shared.limits.message_bytes;
+        if body.size_hint().lower() > limit as u64 {
+            return Err(StoreError::TooLarge(limit).into());
+        }
+        let mut stored = self.shared.new_message();
+        while let Some(frame) = body.frame().await {
+            stored.append(&frame?.into_data().unwrap_or_default())?;
+        }
+        Ok(stored)
     }
-}
-
-/// Creates a response body from text.
-pub fn text(text: String) -> Full<Chain<Bytes, Bytes>> {
-    Full::new(Bytes::from(text).chain(Bytes::new()))
 }
 
 /// Returns `None` if the request contains an OpAMP message, or the value of `Sec-WebSocket-Accept` if it opens a

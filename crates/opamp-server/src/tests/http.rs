@@ -220,3 +220,11 @@ async fn oversized_request_header_gets_431() {
     assert_eq!(client.response().await.status, 431);
     client.ended().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn last_response_of_a_connection_is_complete_if_the_socket_is_full() {
+    let harness = Harness::new(Limits::default());
+    *harness.agents.tail.lock() = Some(vec![7; 1 << 20].into());
+    let response = harness.dial().await.post(&["Connection: close"], b"hello").await;
+    assert_eq!(response.body.len(), b"re: hello".len() + (1 << 20));
+}

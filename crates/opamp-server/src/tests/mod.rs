@@ -1,7 +1,6 @@
 //! Tests of the listener within one process. Scripted clients use streams in memory, and the clock advances
 //! automatically when all tasks wait.
 
-mod admin;
 mod authentication;
 mod authorities;
 pub(super) mod client;

@@ -28,8 +28,7 @@ pub trait ClientCertificates: fmt::Debug + Send + Sync + 'static {
     ) -> Result<(), CertificateFault>;
 
     /// Returns the names of the trusted authorities. Clients use them to select a certificate; if there are none,
-    /// clients may send any certificate. Return the same `Arc` until the names change, because the server creates a new
-    /// TLS configuration for each new `Arc`.
+    /// clients may send any certificate.
     fn authorities(&self) -> Arc<[DistinguishedName]>;
 }
 
@@ -99,16 +98,11 @@ impl From<&webpki::Error> for CertificateFault {
     }
 }
 
-tokio::task_local! {
-    /// The client's address in the current handshake. All handshakes share the configuration with the [`Verifier`], so
-    /// the address cannot be part of it.
-    pub(super) static REMOTE: SocketAddr;
-}
-
-/// Connects rustls to an implementation of [`ClientCertificates`].
+/// Connects rustls to an implementation of [`ClientCertificates`], for one handshake.
 #[derive(Debug)]
 pub(super) struct Verifier {
     pub(super) certificates: Arc<dyn ClientCertificates>,
+    pub(super) remote: SocketAddr,
     pub(super) authorities: Arc<[DistinguishedName]>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
@@ -128,11 +122,7 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // rustls calls this only during a handshake.
-        let Ok(remote) = REMOTE.try_with(|remote| *remote) else {
-            return Err(Error::InvalidCertificate(CertificateFault::Unacceptable.into()));
-        };
-        match self.certificates.verify(end_entity, intermediates, remote, now) {
+        match self.certificates.verify(end_entity, intermediates, self.remote, now) {
             Ok(()) => Ok(ClientCertVerified::assertion()),
             Err(fault) => Err(Error::InvalidCertificate(fault.into())),
         }

@@ -8,12 +8,11 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{
     acceptor::ListenerTls,
-    client_certificates::REMOTE,
     stream::{LimitedStream, TlsConnection},
 };
 use crate::{
     metrics::TlsOutcome,
-    stream::{PrefixedStream, Stream},
+    stream::{Stream, read_some},
 };
 
 /// The first byte of a TLS record with a `ClientHello` (RFC 8446 §5.1).
@@ -33,16 +32,17 @@ pub struct FailedTlsHandshake<S> {
     /// The cause.
     pub outcome: TlsOutcome,
     /// The stream, if the peer may still receive an alert or a response.
-    pub stream: Option<PrefixedStream<S>>,
+    pub stream: Option<S>,
 }
 
-/// Performs the handshake with a client whose first bytes were already read.
+/// Performs the handshake with the client at `remote`.
 pub async fn perform_handshake<S: Stream>(
     tls: &ListenerTls,
     remote: SocketAddr,
-    mut stream: PrefixedStream<S>,
+    mut stream: S,
 ) -> Result<(TlsConnection<S>, TlsOutcome), FailedTlsHandshake<S>> {
-    match stream.first_byte() {
+    let first = read_some(&mut stream).await;
+    match first.first() {
         Some(&HANDSHAKE_RECORD) => {}
         // Every HTTP method starts with a capital letter.
         Some(b'A'..=b'Z') => {
@@ -52,11 +52,10 @@ pub async fn perform_handshake<S: Stream>(
         Some(_) => return Err(FailedTlsHandshake { outcome: TlsOutcome::Malformed, stream: None }),
         None => return Err(FailedTlsHandshake { outcome: TlsOutcome::Lost, stream: None }),
     }
-    let config =
-        tls.config().map_err(|_| FailedTlsHandshake { outcome: TlsOutcome::ConfigurationError, stream: None })?;
+    let config = tls.config(remote);
     let limit = |connection: &mut ServerConnection| connection.set_buffer_limit(Some(UNSENT_BYTES));
-    let handshake = TlsAcceptor::from(config).accept_with(LimitedStream::new(stream), limit).into_fallible();
-    match REMOTE.scope(remote, handshake).await {
+    let handshake = TlsAcceptor::from(config).accept_with(LimitedStream::new(first, stream), limit).into_fallible();
+    match handshake.await {
         Ok(stream) => {
             let outcome = match stream.get_ref().1.handshake_kind() {
                 Some(HandshakeKind::Resumed) => TlsOutcome::Resumed,
@@ -64,9 +63,7 @@ pub async fn perform_handshake<S: Stream>(
             };
             Ok((TlsConnection::new(stream), outcome))
         }
-        Err((error, stream)) => {
-            Err(FailedTlsHandshake { outcome: outcome(&error), stream: Some(stream.into_stream()) })
-        }
+        Err((error, stream)) => Err(FailedTlsHandshake { outcome: outcome(&error), stream: Some(stream.stream) }),
     }
 }
 

@@ -56,21 +56,6 @@ pub enum ServerCertificateError {
     Mismatch,
 }
 
-impl ServerCertificateError {
-    /// Returns one fixed word for each variant, for metrics and conditions.
-    #[must_use]
-    pub fn reason(self) -> &'static str {
-        match self {
-            Self::Chain => "Chain",
-            Self::Unreadable => "Unreadable",
-            Self::Expired(_) => "Expired",
-            Self::Key => "Key",
-            Self::UnsupportedKey => "UnsupportedKey",
-            Self::Mismatch => "Mismatch",
-        }
-    }
-}
-
 impl ServerCertificate {
     /// Replaces the certificate. `chain_pem` starts with the server's certificate. If the new certificate is invalid,
     /// the server keeps the previous one. `authorities` are the CAs that issued the certificate, in PEM, if they are

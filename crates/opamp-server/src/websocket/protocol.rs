@@ -17,7 +17,7 @@ use super::{
 use crate::{
     agents::{ConnectionAction, Exchange},
     connection::{CloseReason, Connection},
-    connection_limiter::UnreportedPermit,
+    connection_limiter::SharePermit,
     limits::message_cost,
     listener_state::ListenerState,
 };
@@ -34,9 +34,10 @@ const REQUESTED_PING: &[u8] = b"alive?";
 
 /// The state of one WebSocket. It answers messages in order.
 pub struct WebSocketState {
-    shared: Arc<ListenerState>,
-    connection: Arc<Connection>,
-    decoder: Decoder,
+    pub(super) shared: Arc<ListenerState>,
+    pub(super) connection: Arc<Connection>,
+    /// Exists only while a frame or a message is incomplete.
+    decoder: Option<Box<Decoder>>,
     /// Received bytes that the server decodes when the connection is no longer paused; at most one read.
     unread: Vec<u8>,
     outgoing: VecDeque<Outgoing>,
@@ -46,7 +47,7 @@ pub struct WebSocketState {
     paused_until: Option<Instant>,
     /// When the unfinished frame or message started.
     message_started_at: Option<Instant>,
-    unreported: Option<(UnreportedPermit, Instant)>,
+    unreported: Option<(SharePermit, Instant)>,
     last_received: Instant,
     ping_sent_at: Option<Instant>,
     /// The server waits for the answer to a ping that [`Connection::ping`] requested. The answer also applies to all
@@ -74,22 +75,16 @@ pub enum WebSocketClosure {
 
 impl WebSocketState {
     /// Creates the state of a new WebSocket that has not reported yet.
-    pub fn new(
-        shared: Arc<ListenerState>,
-        connection: Arc<Connection>,
-        unreported: UnreportedPermit,
-        now: Now,
-    ) -> Self {
-        let limits = &shared.limits;
+    pub fn new(shared: Arc<ListenerState>, connection: Arc<Connection>, unreported: SharePermit, now: Now) -> Self {
         Self {
-            decoder: Decoder::new(limits.message_bytes.saturating_add(LONGEST_HEADER), &shared.message_memory),
+            decoder: None,
             unread: Vec::new(),
             outgoing: VecDeque::new(),
             bucket: TokenBucket::default(),
             violations: ViolationCounter::default(),
             paused_until: None,
             message_started_at: None,
-            unreported: Some((unreported, now.instant + limits.report_timeout)),
+            unreported: Some((unreported, now.instant + shared.limits.report_timeout)),
             last_received: now.instant,
             ping_sent_at: None,
             awaits_pong: false,
@@ -103,7 +98,7 @@ impl WebSocketState {
     /// Handles a heartbeat that reports no changes, and returns the frame that acknowledges it. `None` means that the
     /// call had no effect and that [`Self::receive_bytes`] must handle the bytes.
     pub fn acknowledge(&mut self, bytes: &[u8], now: Now) -> Option<[u8; 21]> {
-        let is_idle = self.outgoing.is_empty() && self.unreported.is_none() && !self.decoder.is_incomplete();
+        let is_idle = self.outgoing.is_empty() && self.unreported.is_none() && self.decoder.is_none();
         let mut buffer = [0; 125];
         let message = read_short_message(bytes, &mut buffer).filter(|_| is_idle)?;
         let payload = message.strip_prefix(&[HEADER])?;
@@ -220,8 +215,11 @@ impl WebSocketState {
 
     /// Decodes bytes until there are none left or the connection must pause. Returns the remaining bytes.
     fn decode<'a>(&mut self, mut bytes: &'a [u8], now: Now) -> &'a [u8] {
+        let limit = self.shared.limits.message_bytes.saturating_add(LONGEST_HEADER);
+        let mut decoder =
+            self.decoder.take().map_or_else(|| Decoder::new(limit, &self.shared.message_memory), |it| *it);
         while !bytes.is_empty() && self.is_ready() {
-            match self.decoder.decode(&mut bytes) {
+            match decoder.decode(&mut bytes) {
                 Ok(Some(event)) => self.handle_event(event, now),
                 Ok(None) => {}
                 Err(fault) => {
@@ -233,9 +231,9 @@ impl WebSocketState {
                     self.close(WebSocketClosure::ByServer(reason));
                 }
             }
+            self.message_started_at = decoder.is_incomplete().then(|| self.message_started_at.unwrap_or(now.instant));
         }
-        self.message_started_at =
-            if self.decoder.is_incomplete() { self.message_started_at.or(Some(now.instant)) } else { None };
+        self.decoder = decoder.is_incomplete().then(|| Box::new(decoder));
         bytes
     }
 
@@ -253,9 +251,6 @@ impl WebSocketState {
             }
             Event::Pong(_) => {}
             Event::Close(code) => self.close(WebSocketClosure::ByPeer(code)),
-        }
-        if !self.decoder.is_incomplete() {
-            self.message_started_at = None;
         }
     }
 

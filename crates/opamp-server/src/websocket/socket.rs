@@ -10,7 +10,7 @@ use std::{
     time::Instant,
 };
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use tokio::{
     io::{AsyncWriteExt, ReadBuf},
     time::{Sleep, sleep_until, timeout},
@@ -23,7 +23,7 @@ use super::{
 use crate::{
     clock::now,
     connection::{CloseReason, Connection, ConnectionTransport},
-    connection_limiter::Slot,
+    connection_limiter::SharePermit,
     listener_state::ListenerState,
     stream::{Stream, linger},
 };
@@ -31,32 +31,27 @@ use crate::{
 /// Maximum number of bytes per read, which are stored on the stack: one TLS record.
 const READ_BYTES: usize = 16 << 10;
 
-/// A connection after the 101 response.
-pub struct Opened<S> {
-    pub stream: S,
-    /// The bytes that the peer sent directly after its request.
-    pub early: Bytes,
-    pub state: Box<WebSocketState>,
-    pub connection: Arc<Connection>,
-    pub slot: Arc<Slot>,
-}
-
 /// Serves a WebSocket until it ends.
 ///
 /// State that an idle connection does not need is boxed.
 #[expect(clippy::manual_async_fn, reason = "an `async fn` would reserve memory for its arguments twice")]
-pub fn serve<S: Stream>(mut opened: Opened<S>, shared: Arc<ListenerState>) -> impl Future<Output = ()> + Send {
+pub fn serve<S: Stream>(
+    mut stream: S,
+    mut state: Box<WebSocketState>,
+    permit: SharePermit,
+) -> impl Future<Output = ()> {
     async move {
+        let shared = Arc::clone(&state.shared);
         let _open = shared.metrics.count_connection(ConnectionTransport::WebSocket);
-        opened.state.receive_bytes(&mem::take(&mut opened.early), now());
-        let closure = run(&mut opened.stream, &mut opened.state, &opened.connection, &shared).await;
-        Box::pin(end(opened, closure, &shared)).await;
+        let closure = run(&mut stream, &mut state, &shared).await;
+        Box::pin(end(stream, state, closure, &shared)).await;
+        drop(permit);
     }
 }
 
 /// Ends a WebSocket: disconnects its agents, then does the closing handshake (RFC 6455 §7.1, CONN-04, CONN-05).
-async fn end<S: Stream>(opened: Opened<S>, closure: WebSocketClosure, shared: &ListenerState) {
-    let Opened { mut stream, state, connection, slot: _slot, .. } = opened;
+async fn end<S: Stream>(mut stream: S, state: Box<WebSocketState>, closure: WebSocketClosure, shared: &ListenerState) {
+    let remote = state.connection.remote;
     drop(state);
     let (cause, frame) = match closure {
         WebSocketClosure::ByServer(reason) => (reason.description().1, Some(Outgoing::Close(reason))),
@@ -65,31 +60,25 @@ async fn end<S: Stream>(opened: Opened<S>, closure: WebSocketClosure, shared: &L
         WebSocketClosure::Lost => ("lost", None),
     };
     shared.metrics.closes.get_or_create(&[("cause", cause)]).inc();
-    tracing::debug!(remote = %connection.remote, cause, "WebSocket closed");
+    tracing::debug!(%remote, cause, "WebSocket closed");
     let Some(frame) = frame else { return };
     let handshake = async {
         if write(&mut stream, frame, shared).await.is_ok() {
-            linger(&mut stream).await;
+            linger(&mut stream, shared.limits.close_timeout).await;
         }
     };
     if timeout(shared.limits.close_timeout, handshake).await.is_err() {
-        tracing::debug!(remote = %connection.remote, "the peer did not complete the closing handshake");
+        tracing::debug!(%remote, "the peer did not complete the closing handshake");
     }
 }
 
-async fn run<S: Stream>(
-    stream: &mut S,
-    state: &mut WebSocketState,
-    connection: &Connection,
-    shared: &ListenerState,
-) -> WebSocketClosure {
-    // These futures outlive each message, so a heartbeat registers no waker and resets no timer.
-    let mut signalled = pin!(connection.signalled());
+async fn run<S: Stream>(stream: &mut S, state: &mut WebSocketState, shared: &ListenerState) -> WebSocketClosure {
+    // These futures outlive each message, so a heartbeat resets no timer.
     let mut drain_started = pin!(shared.drain.started());
     let mut timer = pin!(sleep_until(now().instant.into()));
     loop {
         if state.has_outgoing()
-            && let Err(closure) = Box::pin(flush(stream, state, connection, shared)).await
+            && let Err(closure) = Box::pin(flush(stream, state, shared)).await
         {
             return closure;
         }
@@ -104,8 +93,8 @@ async fn run<S: Stream>(
             if reads_first && let Poll::Ready(read) = poll_receive(stream, state, context) {
                 return Poll::Ready(read);
             }
-            if signalled.as_mut().poll(context).is_ready() {
-                signalled.set(connection.signalled());
+            state.connection.register(context.waker());
+            if state.connection.is_signalled() {
                 state.handle_signals(now());
             } else if state.closes_at.is_none() && drain_started.as_mut().poll(context).is_ready() {
                 state.closes_at = Some(shared.drain.closing_time(now().instant));
@@ -117,7 +106,7 @@ async fn run<S: Stream>(
             Poll::Ready(Ok(()))
         });
         if let Err(error) = event.await {
-            tracing::debug!(remote = %connection.remote, %error, "WebSocket connection failed");
+            tracing::debug!(remote = %state.connection.remote, %error, "WebSocket connection failed");
             state.close(WebSocketClosure::Lost);
         }
     }
@@ -182,10 +171,9 @@ fn write_now<'f, S: Stream>(
 async fn flush<S: Stream>(
     stream: &mut S,
     state: &mut WebSocketState,
-    connection: &Connection,
     shared: &ListenerState,
 ) -> Result<(), WebSocketClosure> {
-    let mut overdue = pin!(close_timeout(connection, shared));
+    let mut overdue = pin!(close_timeout(Arc::clone(&state.connection), shared));
     while let Some(outgoing) = state.next_outgoing() {
         tokio::select! {
             biased;
@@ -200,8 +188,12 @@ async fn flush<S: Stream>(
 }
 
 /// Waits until the connection must close and the peer has had its time to read the queued frames.
-async fn close_timeout(connection: &Connection, shared: &ListenerState) -> CloseReason {
-    let reason = connection.wait_for_close().await;
+async fn close_timeout(connection: Arc<Connection>, shared: &ListenerState) -> CloseReason {
+    let closed = poll_fn(|context| {
+        connection.register(context.waker());
+        connection.close_reason().map_or(Poll::Pending, Poll::Ready)
+    });
+    let reason = closed.await;
     tokio::time::sleep(shared.limits.close_timeout).await;
     reason
 }

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::Context as _;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::Full;
 use hyper::{Response, body::Incoming, server::conn::http1, service::service_fn};
@@ -16,11 +17,9 @@ use parking_lot::RwLock;
 use prometheus_client::{encoding::text::encode, registry::Registry};
 use tokio::{
     net::{TcpListener, TcpStream},
-    task::{AbortHandle, JoinHandle},
+    task::AbortHandle,
     time::sleep,
 };
-
-use super::listener::BindError;
 
 /// Maximum number of open connections: probes and a few scrapers. Each further connection closes the oldest one.
 /// Otherwise a client with many open connections could make the probes fail, and Kubernetes would restart the operator.
@@ -54,12 +53,6 @@ impl Readiness {
         self.0.write().remove(what);
     }
 
-    /// Returns whether nothing is missing.
-    #[must_use]
-    pub fn is_ready(&self) -> bool {
-        self.0.read().is_empty()
-    }
-
     fn page(&self) -> (StatusCode, &'static str, String) {
         let missing: Vec<_> = self.0.read().iter().copied().collect();
         if missing.is_empty() {
@@ -79,34 +72,12 @@ pub struct AdminPages {
     pub revocations: Box<dyn Fn() -> Option<String> + Send + Sync>,
 }
 
-/// The admin server. It runs until it is dropped, also while the operator drains.
-#[derive(Debug)]
-pub struct Admin {
-    local: SocketAddr,
-    acceptor: JoinHandle<()>,
-}
-
-impl Admin {
-    /// Starts the admin server on `address`.
-    pub async fn bind(address: SocketAddr, pages: AdminPages) -> Result<Self, BindError> {
-        let failed = |source| BindError { address, source };
-        let listener = TcpListener::bind(address).await.map_err(failed)?;
-        let local = listener.local_addr().map_err(failed)?;
-        let acceptor = tokio::spawn(accept(listener, Arc::new(pages)));
-        Ok(Self { local, acceptor })
-    }
-
-    /// Returns the local address, with the actual port if `address` had port 0.
-    #[must_use]
-    pub fn local_address(&self) -> SocketAddr {
-        self.local
-    }
-}
-
-impl Drop for Admin {
-    fn drop(&mut self) {
-        self.acceptor.abort();
-    }
+/// Starts the admin server, and returns its address. It runs until the process ends, also while the operator drains.
+pub async fn start(address: SocketAddr, pages: AdminPages) -> anyhow::Result<SocketAddr> {
+    let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+    let local = listener.local_addr()?;
+    tokio::spawn(accept(listener, Arc::new(pages)));
+    Ok(local)
 }
 
 async fn accept(listener: TcpListener, pages: Arc<AdminPages>) {
@@ -120,8 +91,7 @@ async fn accept(listener: TcpListener, pages: Arc<AdminPages>) {
                 {
                     oldest.abort();
                 }
-                let pages = Arc::clone(&pages);
-                open.push_back(tokio::spawn(async move { serve(stream, &pages).await }).abort_handle());
+                open.push_back(tokio::spawn(serve(stream, Arc::clone(&pages))).abort_handle());
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection to the admin port");
@@ -131,9 +101,9 @@ async fn accept(listener: TcpListener, pages: Arc<AdminPages>) {
     }
 }
 
-async fn serve(stream: TcpStream, pages: &AdminPages) {
+async fn serve(stream: TcpStream, pages: Arc<AdminPages>) {
     let service = service_fn(|request: Request<Incoming>| {
-        let reply = answer(request.method(), request.uri().path(), pages);
+        let reply = answer(request.method(), request.uri().path(), &pages);
         async { Ok::<_, Infallible>(reply) }
     });
     let connection = http1::Builder::new()
@@ -171,4 +141,69 @@ fn answer(method: &Method, path: &str, pages: &AdminPages) -> AdminResponse {
     *reply.status_mut() = status;
     reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     reply
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus_client::metrics::gauge::ConstGauge;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    async fn start(readiness: Readiness) -> SocketAddr {
+        let revocations = Box::new(|| Some("a list".into()));
+        let mut metrics = Registry::default();
+        metrics.register("answer", "A test", ConstGauge::new(42_i64));
+        super::start(([127, 0, 0, 1], 0).into(), AdminPages { readiness, registry: metrics, revocations })
+            .await
+            .unwrap()
+    }
+
+    /// Sends a request, and checks the status and the end of the response. Returns the response.
+    async fn expect(address: SocketAddr, request: &str, status: u16, end: &str) -> String {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(format!("{request} HTTP/1.1\r\nconnection: close\r\n\r\n").as_bytes()).await.unwrap();
+        let mut response = String::new();
+        tokio::time::timeout(Duration::from_secs(5), stream.read_to_string(&mut response)).await.unwrap().unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")) && response.ends_with(end), "{response}");
+        response
+    }
+
+    #[tokio::test]
+    async fn admin_endpoint_serves_the_certificate_revocation_list() {
+        expect(start(Readiness::default()).await, "GET /crl", 200, "\na list").await;
+    }
+
+    #[tokio::test]
+    async fn readyz_names_missing_parts_and_healthz_always_succeeds() {
+        let readiness = Readiness::default();
+        readiness.mark_missing("fleets");
+        readiness.mark_missing("agents");
+        let address = start(readiness.clone()).await;
+        expect(address, "GET /healthz", 200, "ok\n").await;
+        expect(address, "GET /readyz", 503, "not ready, missing: agents, fleets\n").await;
+        readiness.mark_available("agents");
+        expect(address, "GET /readyz", 503, "not ready, missing: fleets\n").await;
+        readiness.mark_available("fleets");
+        expect(address, "GET /readyz", 200, "\nready\n").await;
+        expect(address, "GET /elsewhere", 404, "/crl\n").await;
+        expect(address, "POST /healthz", 405, "use GET\n").await;
+    }
+
+    #[tokio::test]
+    async fn idle_connections_do_not_block_probes() {
+        let address = start(Readiness::default()).await;
+        let mut idle = Vec::new();
+        for _ in 0..200 {
+            idle.push(TcpStream::connect(address).await.unwrap());
+        }
+        expect(address, "GET /healthz", 200, "ok\n").await;
+        assert_eq!(idle[0].read(&mut [0; 1]).await.unwrap_or_default(), 0, "the oldest connection is closed");
+    }
+
+    #[tokio::test]
+    async fn metrics_are_in_the_openmetrics_format() {
+        let response = expect(start(Readiness::default()).await, "GET /metrics", 200, "answer 42\n# EOF\n").await;
+        assert!(response.contains("content-type: application/openmetrics-text; version=1.0.0; charset=utf-8"));
+    }
 }
