@@ -80,6 +80,7 @@ e2e: controlplane $(E2E_OPERATOR) ## Run end-to-end tests with real agents, abou
 bench: controlplane $(E2E_OPERATOR) ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, five minutes)
 	cargo build --locked --profile e2e -p opamp-bench
 	OPAMP_OPERATOR_BIN='$(abspath $(E2E_OPERATOR))' BENCH_BIN='$(dir $(abspath $(E2E_OPERATOR)))' tests/bench/run.sh
+	$(MAKE) --no-print-directory e2e TEST=memory::websocket_agent
 
 # Always runs, because cargo decides whether a build is necessary.
 .PHONY: $(E2E_OPERATOR)

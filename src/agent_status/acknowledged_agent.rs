@@ -3,10 +3,15 @@
 use std::collections::BTreeMap;
 
 use kube::core::DynamicObject;
+use opamp::reports::Attributes;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use super::{agent_summary::AgentSummary, labels::Labels, render::Owner};
+use super::{
+    agent_summary::AgentSummary,
+    labels::Labels,
+    render::{Owner, attributes},
+};
 use crate::api::agent::{AgentStatus, ConnectionStatus};
 
 /// The prefix of the labels that this operator manages.
@@ -22,16 +27,31 @@ pub(super) struct AcknowledgedAgent {
     pub(super) resource_version: Box<str>,
     pub(super) generation: i64,
     status: Box<str>,
+    /// If present, `status` omits these attributes. They share their memory with the session.
+    attributes: Option<Attributes>,
     labels: Box<str>,
     /// The epoch in the object's status.
     epoch: i64,
     /// The highest epoch seen so far, including that of a deleted object.
     highest_seen_epoch: i64,
     claim: Claim,
-    /// Whether the object must be read before the next write, because it may have changed.
-    pub(super) is_stale: bool,
+    pub(super) state: AcknowledgedState,
     /// The object in another namespace that this one replaces. It must be deleted after this one is written.
     pub(super) replaced: Option<Box<Self>>,
+}
+
+/// What the writer knows about an object.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) enum AcknowledgedState {
+    /// The writer must find or create an object.
+    #[default]
+    Unknown,
+    /// The object was deleted, although the cache may still show it. The epochs of a new one continue.
+    Deleted,
+    /// The writer must read the object before the next write, because it may have changed.
+    Stale,
+    /// The copy is up to date.
+    Current,
 }
 
 /// The state of this process's claim on the status.
@@ -50,22 +70,39 @@ impl AcknowledgedAgent {
     /// Creates the copy of an object that must be read first. Its epochs continue from `epoch`, which is that of a
     /// deleted or replaced object.
     pub(super) fn unread(namespace: &str, epoch: i64) -> Self {
-        Self { namespace: namespace.into(), highest_seen_epoch: epoch, is_stale: true, ..Self::default() }
+        Self {
+            namespace: namespace.into(),
+            highest_seen_epoch: epoch,
+            state: AcknowledgedState::Stale,
+            ..Self::default()
+        }
     }
 
-    /// Updates the copy after the object was created or written.
-    pub(super) fn update(&mut self, stored: DynamicObject) {
-        let (metadata, status) = (stored.metadata, &stored.data["status"]);
+    /// Updates the copy after the object was created or written. `reported` are the attributes of the session.
+    pub(super) fn update(&mut self, mut stored: DynamicObject, reported: Option<&Attributes>) {
+        let (metadata, status) = (stored.metadata, &mut stored.data["status"]);
+        self.attributes = reported.filter(|reported| json!(attributes(reported)) == status["attributes"]).cloned();
+        if self.attributes.is_some() {
+            status["attributes"].take();
+        }
         self.object_uid = metadata.uid.unwrap_or_default().into();
         self.resource_version = metadata.resource_version.unwrap_or_default().into();
         self.generation = metadata.generation.unwrap_or_default();
-        self.status = status.to_string().into();
+        // A copy has the exact size. Shrinking the string would leave a gap in the heap.
+        self.status = status.to_string().as_str().into();
         self.epoch = status["connection"]["epoch"].as_i64().unwrap_or_default();
         self.highest_seen_epoch = self.highest_seen_epoch.max(self.epoch);
         let mut labels = metadata.labels.unwrap_or_default();
         labels.retain(|label, _| label.starts_with(LABEL_PREFIX));
         self.labels = json!(labels).to_string().into();
-        self.is_stale = false;
+        self.state = AcknowledgedState::Current;
+    }
+
+    /// Makes the writer read the object again.
+    pub(super) fn mark_stale(&mut self) {
+        if self.state == AcknowledgedState::Current {
+            self.state = AcknowledgedState::Stale;
+        }
     }
 
     /// Updates the copy after the object was read. Returns its status if this process has never read the object, or if
@@ -74,7 +111,7 @@ impl AcknowledgedAgent {
     pub(super) fn update_after_read(&mut self, stored: DynamicObject, owner: &Owner) -> Option<AgentStatus> {
         let is_first = self.resource_version.is_empty();
         let previous_epoch = self.epoch;
-        self.update(stored);
+        self.update(stored, None);
         let status = self.read_status();
         let is_own = status.connection.as_ref().is_none_or(|connection| {
             connection.replica == owner.replica && connection.incarnation == owner.incarnation
@@ -132,7 +169,11 @@ impl AcknowledgedAgent {
 
     /// Returns the status as the API server returned it.
     pub(super) fn status(&self) -> Value {
-        serde_json::from_str(&self.status).unwrap_or_default()
+        let mut status: Value = serde_json::from_str(&self.status).unwrap_or_default();
+        if let Some(shared) = &self.attributes {
+            status["attributes"] = json!(attributes(shared));
+        }
+        status
     }
 
     /// Returns the status. If another version has written a status that this one cannot read, returns only its owner.
@@ -182,16 +223,16 @@ mod tests {
     /// The copy of an object that another replica has claimed with epoch 4.
     fn acknowledged() -> AcknowledgedAgent {
         let mut acknowledged = AcknowledgedAgent::unread("telemetry", 0);
-        acknowledged.update(stored("opamp-operator-1", "x", 4));
+        acknowledged.update(stored("opamp-operator-1", "x", 4), None);
         acknowledged
     }
 
     #[test]
     fn rereading_the_object_detects_claims_by_other_replicas() {
-        let asked = |acknowledged: &mut AcknowledgedAgent| acknowledged.record_claim(1);
-        let had = |acknowledged: &mut AcknowledgedAgent| {
+        let sent = |acknowledged: &mut AcknowledgedAgent| acknowledged.record_claim(1);
+        let confirmed = |acknowledged: &mut AcknowledgedAgent| {
             acknowledged.record_claim(1);
-            acknowledged.update(stored("opamp-operator-0", "second", 5));
+            acknowledged.update(stored("opamp-operator-0", "second", 5), None);
         };
         let nothing = |_: &mut AcknowledgedAgent| {};
         let word = |by: Option<AgentStatus>, lost_claim: Option<u64>| match (by, lost_claim) {
@@ -215,22 +256,22 @@ mod tests {
                 i64::MAX,
                 "claimed elsewhere",
             ),
-            ("asked, and it was written", &asked, ("opamp-operator-0", "second", 5), 5, "kept"),
-            ("asked, and it was not written", &asked, ("opamp-operator-1", "x", 4), 5, "claimed elsewhere"),
+            ("claim sent, and it was written", &sent, ("opamp-operator-0", "second", 5), 5, "kept"),
+            ("claim sent, and it was not written", &sent, ("opamp-operator-1", "x", 4), 5, "claimed elsewhere"),
+            ("claim sent, but another replica was faster", &sent, ("opamp-operator-1", "x", 5), 6, "claimed elsewhere"),
+            ("confirmed, and kept", &confirmed, ("opamp-operator-0", "second", 5), 5, "kept"),
+            ("confirmed, and claimed elsewhere", &confirmed, ("opamp-operator-1", "x", 6), 7, "superseded"),
+            ("confirmed, and claimed by its next run", &confirmed, ("opamp-operator-0", "third", 6), 7, "superseded"),
             (
-                "claim sent, but another replica was faster",
-                &asked,
-                ("opamp-operator-1", "x", 5),
+                "claimed, then recreated by another replica",
+                &confirmed,
+                ("opamp-operator-1", "x", 1),
                 6,
                 "claimed elsewhere",
             ),
-            ("had, and kept", &had, ("opamp-operator-0", "second", 5), 5, "kept"),
-            ("had, and claimed elsewhere", &had, ("opamp-operator-1", "x", 6), 7, "superseded"),
-            ("had, and claimed by its next run", &had, ("opamp-operator-0", "third", 6), 7, "superseded"),
-            ("claimed, then recreated by another replica", &had, ("opamp-operator-1", "x", 1), 6, "claimed elsewhere"),
             (
                 "claimed, then recreated by another replica as often",
-                &had,
+                &confirmed,
                 ("opamp-operator-1", "x", 5),
                 6,
                 "claimed elsewhere",

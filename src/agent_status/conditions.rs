@@ -1,5 +1,6 @@
 //! The conditions of an agent: status, reason and message.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use opamp::{
     messages::AgentCapabilities as Capability,
     reports::{AgentRecord, OfferState},
@@ -15,18 +16,29 @@ use crate::{
         agent_summary::Acceptance,
         encoding::{self, DENIED_MESSAGE, REVOKED_MESSAGE, approval_command},
     },
-    api::{condition::DesiredCondition, reasons::AgentReason},
+    api::{
+        condition::{ConditionType, DesiredCondition, find},
+        reasons::AgentReason,
+    },
 };
+
+/// The messages of `ConfigApplied` for an agent without a fleet, and for one that waits for approval.
+pub(super) const NOT_MATCHED: &str = "no fleet selects the agent";
+pub(super) const NOT_ACCEPTED: &str = "the configuration is offered after the agent is approved";
 
 /// Returns `Ready` first, then the conditions that it depends on, most important first. `record` is the view's record,
 /// completed with what was known before.
-pub(super) fn desired_conditions(view: &AgentView, record: &AgentRecord) -> Vec<DesiredCondition> {
+pub(super) fn desired_conditions(
+    view: &AgentView,
+    record: &AgentRecord,
+    previous: &[Condition],
+) -> Vec<DesiredCondition> {
     let reported = [
         Some(matched(&view.assignment)),
         Some(connected(view.connection.liveness)),
         certificate_issued(view),
         Some(config_applied(view, record)),
-        Some(healthy(record)),
+        Some(healthy(record, previous)),
     ];
     let reported = reported.into_iter().flatten().map(|(reason, message)| (reason, shorten(&message, ERROR_LIMIT)));
     encoding::conditions(std::iter::once(accepted(view)).chain(reported).collect())
@@ -44,16 +56,21 @@ fn accepted(view: &AgentView) -> (AgentReason, String) {
 fn matched(assignment: &AssignmentView) -> (AgentReason, String) {
     match assignment {
         AssignmentView::Matched(_) => (AgentReason::FleetSelects, String::new()),
-        AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects) => {
-            (AgentReason::NoFleetSelects, "no fleet selects this agent; it keeps its current configuration".into())
-        }
-        AssignmentView::Unmatched(UnmatchedCause::DescriptionMissing) => {
-            (AgentReason::DescriptionMissing, "the agent has not sent its description".into())
-        }
-        AssignmentView::Unmatched(UnmatchedCause::AccessDenied) => {
-            (AgentReason::NoFleetSelects, "a denied or revoked agent belongs to no fleet".into())
-        }
+        AssignmentView::Unmatched(cause) => unmatched(*cause),
     }
+}
+
+pub(super) fn unmatched(cause: UnmatchedCause) -> (AgentReason, String) {
+    let (reason, message) = match cause {
+        UnmatchedCause::NoFleetSelects => {
+            (AgentReason::NoFleetSelects, "no fleet selects this agent; it keeps its current configuration")
+        }
+        UnmatchedCause::DescriptionMissing => {
+            (AgentReason::DescriptionMissing, "the agent has not sent its description")
+        }
+        UnmatchedCause::AccessDenied => (AgentReason::NoFleetSelects, "a denied or revoked agent belongs to no fleet"),
+    };
+    (reason, message.into())
 }
 
 fn connected(liveness: LivenessView) -> (AgentReason, String) {
@@ -89,7 +106,7 @@ fn certificate_issued(view: &AgentView) -> Option<(AgentReason, String)> {
     })
 }
 
-fn healthy(record: &AgentRecord) -> (AgentReason, String) {
+fn healthy(record: &AgentRecord, previous: &[Condition]) -> (AgentReason, String) {
     match &record.health {
         Some(health) if health.healthy => (AgentReason::ReportedHealthy, String::new()),
         Some(health) => {
@@ -101,19 +118,19 @@ fn healthy(record: &AgentRecord) -> (AgentReason, String) {
             let message = reported.cloned().or_else(component).unwrap_or_else(|| "the agent reported no cause".into());
             (AgentReason::ReportedUnhealthy, message)
         }
-        None if record.capabilities.has(Capability::ReportsHealth) => {
-            (AgentReason::HealthPending, "the agent has not reported its health yet".into())
-        }
+        None if record.capabilities.has(Capability::ReportsHealth) => known_reason(previous, ConditionType::Healthy)
+            .filter(|(reason, _)| *reason != AgentReason::HealthUnsupported)
+            .unwrap_or_else(|| (AgentReason::HealthPending, "the agent has not reported its health yet".into())),
         None => (AgentReason::HealthUnsupported, "the agent does not report its health".into()),
     }
 }
 
 fn config_applied(view: &AgentView, record: &AgentRecord) -> (AgentReason, String) {
     let AssignmentView::Matched(FleetView { name, offer, .. }) = &view.assignment else {
-        return (AgentReason::NotMatched, "no fleet selects the agent".into());
+        return (AgentReason::NotMatched, NOT_MATCHED.into());
     };
     if view.acceptance != Acceptance::Admitted {
-        return (AgentReason::NotAccepted, "the configuration is offered after the agent is approved".into());
+        return (AgentReason::NotAccepted, NOT_ACCEPTED.into());
     }
     if !record.capabilities.has(Capability::AcceptsRemoteConfig) {
         return (AgentReason::Unsupported, "the agent does not accept remote configuration".into());
@@ -144,6 +161,17 @@ pub(super) fn offer_result(record: &AgentRecord, offered: &[u8]) -> (AgentReason
             None => (AgentReason::ReportUnsupported, "the agent does not report the result".into()),
         },
     }
+}
+
+/// Returns the reason and message of a condition, if this version knows the reason and it matches the condition's type
+/// and status.
+pub(super) fn known_reason(conditions: &[Condition], kind: ConditionType) -> Option<(AgentReason, String)> {
+    let condition = find(conditions, kind)?;
+    let reason = AgentReason::ALL.iter().find(|reason| {
+        let declared = reason.declaration().name == condition.reason;
+        declared && reason.condition() == kind && reason.verdict().as_str() == condition.status
+    })?;
+    Some((*reason, condition.message.clone()))
 }
 
 fn error_or_default(error: &str) -> String {
@@ -203,7 +231,7 @@ mod tests {
                 "spec.access is Revoked; set it to Approved to let the agent enroll again",
             ),
         ] {
-            let found = desired_conditions(&AgentView { acceptance, ..view() }, &view().record);
+            let found = desired_conditions(&AgentView { acceptance, ..view() }, &view().record, &[]);
             assert_eq!(
                 (found[1].condition.as_str(), found[1].reason, &*found[1].message),
                 ("Accepted", reason, message)
@@ -222,8 +250,11 @@ mod tests {
         let (end, not_after) = (Timestamp::UNIX_EPOCH, Timestamp::UNIX_EPOCH);
         let valid = IssuedCertificate { serial: "0a".into(), not_after, secret: "opamp-cert-1".into() };
         let told = |issued: IssuedCertificateView, acceptance| {
-            let found =
-                desired_conditions(&AgentView { acceptance, issued_certificate: issued, ..view() }, &view().record);
+            let found = desired_conditions(
+                &AgentView { acceptance, issued_certificate: issued, ..view() },
+                &view().record,
+                &[],
+            );
             let found = found.iter().find(|finding| finding.condition.as_str() == "CertificateIssued");
             found.map(|finding| (finding.reason, finding.message.clone()))
         };
@@ -250,8 +281,11 @@ mod tests {
     #[test]
     fn approval_command_is_complete_for_the_longest_namespace() {
         let namespace = "n".repeat(63);
-        let found =
-            desired_conditions(&AgentView { acceptance: Acceptance::Pending, namespace, ..view() }, &view().record);
+        let found = desired_conditions(
+            &AgentView { acceptance: Acceptance::Pending, namespace, ..view() },
+            &view().record,
+            &[],
+        );
         for finding in &found[..2] {
             assert!(!finding.message.contains('…') && finding.message.ends_with('\''), "{finding:?}");
         }
@@ -310,7 +344,7 @@ mod tests {
             (None, &[], (AgentReason::HealthUnsupported, "the agent does not report its health")),
         ] {
             let record = AgentRecord { health, capabilities: capabilities(bits), ..AgentRecord::default() };
-            assert_eq!(reason(&healthy(&record)), expected);
+            assert_eq!(reason(&healthy(&record, &[])), expected);
         }
     }
 
@@ -318,13 +352,14 @@ mod tests {
     fn true_conditions_have_no_message_and_long_messages_are_shortened() {
         let mut view = view();
         view.record.remote_config = Some(report(offered().as_bytes(), OfferState::Applied, ""));
-        for finding in desired_conditions(&view, &view.record) {
+        for finding in desired_conditions(&view, &view.record, &[]) {
             if finding.status == crate::api::condition::ConditionStatus::True {
                 assert_eq!(finding.message, "", "{:?}", finding.condition);
             }
         }
         view.record.remote_config = Some(report(offered().as_bytes(), OfferState::Failed, &"ä".repeat(5_000)));
-        let longest = desired_conditions(&view, &view.record).into_iter().map(|finding| finding.message.len()).max();
+        let longest =
+            desired_conditions(&view, &view.record, &[]).into_iter().map(|finding| finding.message.len()).max();
         assert!(longest.is_some_and(|longest| longest <= ERROR_LIMIT && longest > ERROR_LIMIT - 4));
     }
 }

@@ -8,7 +8,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use opamp::{capabilities::CapabilitySet, messages::AgentCapabilities as Capability, reports::AgentRecord};
 
 use super::{
-    conditions::offer_result,
+    agent_view::UnmatchedCause,
+    conditions::{self, known_reason, offer_result},
     encoding::{self, DENIED_MESSAGE, REVOKED_MESSAGE},
     from_status::record_from_status,
 };
@@ -32,11 +33,7 @@ pub fn replica_gone(status: &AgentStatus, now: Timestamp) -> AgentStatus {
 /// case the fleet is restored.
 #[must_use]
 pub fn unmatched(status: &AgentStatus, now: Timestamp) -> AgentStatus {
-    let changes = [
-        (AgentReason::NoFleetSelects, "no fleet selects this agent; it keeps its current configuration".to_owned()),
-        (AgentReason::NotMatched, "no fleet selects the agent".to_owned()),
-    ];
-    without_fleet(status, &changes, now)
+    without_fleet(status, vec![conditions::unmatched(UnmatchedCause::NoFleetSelects)], now)
 }
 
 /// Returns the status of an agent that a fleet now selects. When the agent connects again, its replica adds the fleet's
@@ -55,17 +52,13 @@ pub fn access_denied(status: &AgentStatus, access: AccessDenial, now: Timestamp)
         AccessDenial::Denied => (AgentReason::Denied, DENIED_MESSAGE),
         AccessDenial::Revoked => (AgentReason::Revoked, REVOKED_MESSAGE),
     };
-    let changes = [
-        (reason, message.to_owned()),
-        (AgentReason::NoFleetSelects, "a denied or revoked agent belongs to no fleet".to_owned()),
-        (AgentReason::NotMatched, "no fleet selects the agent".to_owned()),
-    ];
-    without_fleet(status, &changes, now)
+    without_fleet(status, vec![(reason, message.into()), conditions::unmatched(UnmatchedCause::AccessDenied)], now)
 }
 
-fn without_fleet(status: &AgentStatus, changes: &[(AgentReason, String)], now: Timestamp) -> AgentStatus {
+fn without_fleet(status: &AgentStatus, mut changes: Vec<(AgentReason, String)>, now: Timestamp) -> AgentStatus {
+    changes.push((AgentReason::NotMatched, conditions::NOT_MATCHED.into()));
     let last_fleet = status.fleet_or_last();
-    AgentStatus { fleet: None, last_fleet, conditions: update_conditions(status, changes, now), ..status.clone() }
+    AgentStatus { fleet: None, last_fleet, conditions: update_conditions(status, &changes, now), ..status.clone() }
 }
 
 /// The ways in which a user can exclude an agent.
@@ -82,7 +75,7 @@ pub enum AccessDenial {
 pub fn pending(status: &AgentStatus, command: &str, now: Timestamp) -> AgentStatus {
     let changes = [
         (AgentReason::PendingApproval, command.to_owned()),
-        (AgentReason::NotAccepted, "the configuration is offered after the agent is approved".to_owned()),
+        (AgentReason::NotAccepted, conditions::NOT_ACCEPTED.into()),
     ];
     AgentStatus { conditions: update_conditions(status, &changes, now), ..status.clone() }
 }
@@ -137,7 +130,7 @@ fn update_conditions(status: &AgentStatus, changes: &[(AgentReason, String)], no
     let previous = &status.conditions;
     let current = |kind: ConditionType| {
         let change = changes.iter().find(|(reason, _)| reason.condition() == kind);
-        change.cloned().or_else(|| find(previous, kind).and_then(known_reason))
+        change.cloned().or_else(|| known_reason(previous, kind))
     };
     // The conditions that `Ready` depends on, most important first.
     let found = [Accepted, Matched, Connected, ConfigApplied, Healthy].into_iter().filter_map(current).collect();
@@ -147,16 +140,6 @@ fn update_conditions(status: &AgentStatus, changes: &[(AgentReason, String)], no
         previous.iter().filter(|old| conditions.iter().all(|new| new.type_ != old.type_)).cloned().collect();
     conditions.extend(unknown);
     conditions
-}
-
-/// Returns the reason and message of a condition, if this version knows the reason and it matches the condition's type
-/// and status.
-fn known_reason(condition: &Condition) -> Option<(AgentReason, String)> {
-    let reason = AgentReason::ALL.iter().find(|reason| {
-        let declared = reason.declaration().name == condition.reason;
-        declared && reason.condition().as_str() == condition.type_ && reason.verdict().as_str() == condition.status
-    })?;
-    Some((*reason, condition.message.clone()))
 }
 
 /// Returns whether the leader may write this status. It may if the agent is not connected, because its last owner has

@@ -19,7 +19,6 @@ pub mod labels;
 pub mod merge_patch;
 pub mod metrics;
 pub mod object_limit;
-mod objects;
 pub mod queue;
 mod reconcile;
 pub mod render;

@@ -84,9 +84,9 @@ struct Entry {
 
 /// The agents that wait for a write. Reads no clock: the time is an argument.
 #[derive(Debug, Default)]
-pub struct WriteQueue {
+pub(super) struct WriteQueue {
     agents: HashMap<InstanceUid, Entry>,
-    /// Agents by the time when they are due. Outdated entries are skipped.
+    /// Agents by the time when they are due.
     scheduled: BTreeSet<(Instant, InstanceUid)>,
     /// Agents that are due, by rank.
     ready: BTreeSet<(Instant, InstanceUid)>,
@@ -99,7 +99,7 @@ pub struct WriteQueue {
 impl WriteQueue {
     /// Registers a change of an agent. Changes of the same agent are merged. If a write is in progress, another one
     /// follows.
-    pub fn touch(&mut self, uid: InstanceUid, urgency: Urgency, now: Instant) {
+    pub(super) fn touch(&mut self, uid: InstanceUid, urgency: Urgency, now: Instant) {
         let backoff = &self.agents.entry(uid).or_default().backoff;
         let due = backoff.not_before(WriteScope::SkipTextOnly, now).max(now + COALESCING);
         let urgency = if backoff.exceeds_its_share(now) { Urgency::Other } else { urgency };
@@ -108,30 +108,22 @@ impl WriteQueue {
 
     /// Returns the next agent to write, and what to write. Call [`Self::finish`] afterwards. If no write is due,
     /// returns when the next one is.
-    pub fn pop(&mut self, now: Instant) -> Result<(InstanceUid, WriteScope), Option<Instant>> {
-        while let Some((due, uid)) = self.scheduled.first().copied() {
-            if due > now {
-                break;
-            }
+    pub(super) fn pop(&mut self, now: Instant) -> Result<(InstanceUid, WriteScope), Option<Instant>> {
+        while let Some(&(_, uid)) = self.scheduled.first().filter(|(due, _)| *due <= now) {
             self.scheduled.pop_first();
-            let idle = self.agents.get(&uid).filter(|entry| entry.in_flight.is_none());
-            if let Some(waiting) = idle.and_then(|entry| entry.waiting).filter(|waiting| waiting.due <= now) {
-                self.ready.insert((waiting.rank, uid));
-            }
+            self.ready.extend(self.agents.get(&uid).and_then(|entry| Some((entry.waiting?.rank, uid))));
         }
-        if let Some((_, uid)) = self.ready.pop_first() {
-            let entry = self.agents.entry(uid).or_default();
-            entry.in_flight = entry.waiting.take();
-            self.waiting -= 1;
-            self.in_flight += 1;
-            let is_early = entry.backoff.not_before(WriteScope::Everything, now) > now;
-            return Ok((uid, if is_early { WriteScope::SkipTextOnly } else { WriteScope::Everything }));
-        }
-        Err(self.scheduled.first().map(|(due, _)| *due))
+        let (_, uid) = self.ready.pop_first().ok_or_else(|| self.scheduled.first().map(|(due, _)| *due))?;
+        let entry = self.agents.entry(uid).or_default();
+        entry.in_flight = entry.waiting.take();
+        self.waiting -= 1;
+        self.in_flight += 1;
+        let is_early = entry.backoff.not_before(WriteScope::Everything, now) > now;
+        Ok((uid, if is_early { WriteScope::SkipTextOnly } else { WriteScope::Everything }))
     }
 
     /// Records the result of an agent's write.
-    pub fn finish(&mut self, uid: InstanceUid, result: StatusWriteResult, now: Instant) {
+    pub(super) fn finish(&mut self, uid: InstanceUid, result: StatusWriteResult, now: Instant) {
         let Some(entry) = self.agents.get_mut(&uid) else { return };
         let Some(position) = entry.in_flight.take() else { return };
         self.in_flight -= 1;
@@ -162,57 +154,41 @@ impl WriteQueue {
     }
 
     /// Makes every pending write due at once. Call it when the process shuts down.
-    pub fn begin_shutdown(&mut self, now: Instant) {
+    pub(super) fn begin_shutdown(&mut self, now: Instant) {
         self.is_shutting_down = true;
-        for (uid, entry) in &mut self.agents {
-            entry.backoff = Backoff::default();
-            if let Some(waiting) = &mut entry.waiting {
-                waiting.due = now;
-                if entry.in_flight.is_none() {
-                    self.scheduled.insert((now, *uid));
-                }
-            }
-        }
+        self.agents.values_mut().for_each(|entry| entry.backoff = Backoff::default());
+        let waiting: Vec<_> = self.agents.iter().filter_map(|(uid, entry)| Some((*uid, entry.waiting?))).collect();
+        waiting.into_iter().for_each(|(uid, position)| self.enqueue(uid, QueuePosition { due: now, ..position }));
     }
 
     /// Removes the state of agents that had no write or failure recently. Cheap.
-    pub fn remove_inactive(&mut self, now: Instant) {
+    pub(super) fn remove_inactive(&mut self, now: Instant) {
         let is_busy = |entry: &Entry| entry.waiting.is_some() || entry.in_flight.is_some();
         self.agents.retain(|_, entry| is_busy(entry) || !entry.backoff.is_idle(now));
+        self.agents.shrink_to(2 * self.agents.len());
     }
 
     /// Returns the number of agents that wait for a write.
-    #[must_use]
-    pub fn waiting(&self) -> usize {
+    pub(super) fn waiting(&self) -> usize {
         self.waiting
     }
 
     /// Returns the number of writes in progress.
-    #[must_use]
-    pub fn in_flight(&self) -> usize {
+    pub(super) fn in_flight(&self) -> usize {
         self.in_flight
     }
 
     fn enqueue(&mut self, uid: InstanceUid, new: QueuePosition) {
         let entry = self.agents.entry(uid).or_default();
-        let previous = entry.waiting;
-        let merged = merge(new, previous);
-        entry.waiting = Some(merged);
-        if previous.is_none() {
+        let merged = merge(new, entry.waiting);
+        if let Some(previous) = entry.waiting.replace(merged) {
+            self.scheduled.remove(&(previous.due, uid));
+            self.ready.remove(&(previous.rank, uid));
+        } else {
             self.waiting += 1;
         }
-        if entry.in_flight.is_some() {
-            return;
-        }
-        match previous {
-            Some(previous) if self.ready.remove(&(previous.rank, uid)) => {
-                self.ready.insert((merged.rank, uid));
-            }
-            // The agent already has an entry that is due at least as early.
-            Some(previous) if previous.due <= merged.due => {}
-            Some(_) | None => {
-                self.scheduled.insert((merged.due, uid));
-            }
+        if entry.in_flight.is_none() {
+            self.scheduled.insert((merged.due, uid));
         }
     }
 }
@@ -377,8 +353,8 @@ mod tests {
         Pop,
         Finish(u8, StatusWriteResult),
         Wait(u16),
-        Hasten,
-        Sweep,
+        Shutdown,
+        RemoveInactive,
     }
 
     fn any_step() -> impl Strategy<Value = Step> {
@@ -401,8 +377,8 @@ mod tests {
             6 => Just(Step::Pop),
             6 => (0..4_u8, result).prop_map(|(uid, result)| Step::Finish(uid, result)),
             4 => (0..20_000_u16).prop_map(Step::Wait),
-            1 => Just(Step::Hasten),
-            1 => Just(Step::Sweep),
+            1 => Just(Step::Shutdown),
+            1 => Just(Step::RemoveInactive),
         ]
     }
 
@@ -414,36 +390,36 @@ mod tests {
         ) {
             let mut queue = WriteQueue::default();
             let mut now = Instant::now();
-            let mut flying = BTreeSet::new();
-            let mut owed = BTreeSet::new();
+            let mut in_flight = BTreeSet::new();
+            let mut changed = BTreeSet::new();
             for step in steps {
                 match step {
                     Step::Touch(number, urgency) => {
                         queue.touch(agent(number), urgency, now);
-                        owed.insert(agent(number));
+                        changed.insert(agent(number));
                     }
                     Step::Pop => if let Ok((uid, _)) = queue.pop(now) {
-                        prop_assert!(flying.insert(uid), "two in flight for one agent");
-                        prop_assert!(owed.remove(&uid), "a turn without a change");
+                        prop_assert!(in_flight.insert(uid), "two in flight for one agent");
+                        prop_assert!(changed.remove(&uid), "a write without a change");
                     },
                     Step::Finish(number, result) => {
-                        if flying.remove(&agent(number)) && matches!(result, StatusWriteResult::TextsDeferred | StatusWriteResult::Failed | StatusWriteResult::Postponed) {
-                            owed.insert(agent(number));
+                        if in_flight.remove(&agent(number)) && matches!(result, StatusWriteResult::TextsDeferred | StatusWriteResult::Failed | StatusWriteResult::Postponed) {
+                            changed.insert(agent(number));
                         }
                         queue.finish(agent(number), result, now);
                     }
                     Step::Wait(milliseconds) => now += Duration::from_millis(milliseconds.into()),
-                    Step::Hasten => queue.begin_shutdown(now),
-                    Step::Sweep => queue.remove_inactive(now),
+                    Step::Shutdown => queue.begin_shutdown(now),
+                    Step::RemoveInactive => queue.remove_inactive(now),
                 }
-                prop_assert_eq!(queue.waiting(), owed.len());
-                prop_assert_eq!(queue.in_flight(), flying.len());
+                prop_assert_eq!(queue.waiting(), changed.len());
+                prop_assert_eq!(queue.in_flight(), in_flight.len());
             }
-            for uid in std::mem::take(&mut flying) {
+            for uid in std::mem::take(&mut in_flight) {
                 queue.finish(uid, StatusWriteResult::Written, now);
             }
             let writes = drain(&mut queue, now).into_iter().map(|(uid, _)| uid).collect();
-            prop_assert_eq!(owed, writes);
+            prop_assert_eq!(changed, writes);
         }
     }
 

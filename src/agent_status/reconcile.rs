@@ -4,82 +4,75 @@
 //! writes the latest state.
 
 use std::{
+    mem,
     ops::ControlFlow::{self, Break, Continue},
-    sync::Arc,
 };
 
 use jiff::Timestamp;
+use kube::{
+    Api,
+    api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions},
+};
 use opamp::{InstanceUid, shares::ShareUsage};
 use opamp_server::now;
 use serde_json::json;
 use tracing::{debug, warn};
 
 use super::{
-    acknowledged_agent::AcknowledgedAgent,
+    acknowledged_agent::{AcknowledgedAgent, AcknowledgedState},
     agent_view::AgentView,
     labels::labels,
     merge_patch::{changes_only_texts, difference},
     object_limit::Occupied,
-    objects::{AgentObjects, Result},
     queue::{StatusWriteResult, WriteScope},
     render::{Stamp, render},
     writer::WriterContext,
 };
-use crate::kubernetes::RequestError;
+use crate::{
+    api::{FIELD_MANAGER, agent::Agent},
+    kubernetes::RequestError,
+};
 
 /// More steps than any normal sequence needs: read, conflict, read, move, write, and some more conflicts.
 const MAX_STEPS: usize = 12;
 
-/// The write of one agent.
-pub(super) struct AgentStatusReconciliation {
-    context: Arc<WriterContext>,
+type Result<T, E = RequestError> = std::result::Result<T, E>;
+
+/// Writes one agent. The caller has already taken the first write from the budget.
+pub(super) async fn reconcile(
+    context: &WriterContext<'_>,
     uid: InstanceUid,
     scope: WriteScope,
-    objects: AgentObjects,
-    acknowledged: Option<AcknowledgedAgent>,
-    /// The highest epoch of the agent's deleted object.
-    deleted_object_epoch: i64,
-    /// The namespace in which the API server has no object, although the cache may still show one.
-    missing_in: Option<Box<str>>,
+    mut object: Box<AcknowledgedAgent>,
+) -> (InstanceUid, Box<AcknowledgedAgent>, StatusWriteResult) {
+    let result = StatusWriteResult::Unchanged;
+    let mut write = AgentWrite { context, uid, scope, object: &mut object, has_prepaid_token: true, result };
+    let result = write.steps().await;
+    // A read that the server was too busy for costs the token. Otherwise, it would be repeated at once.
+    if write.has_prepaid_token && result != StatusWriteResult::Postponed {
+        context.writer.requests.refund();
+    }
+    (uid, object, result)
+}
+
+/// The write of one agent.
+struct AgentWrite<'a> {
+    context: &'a WriterContext<'a>,
+    uid: InstanceUid,
+    scope: WriteScope,
+    object: &'a mut AcknowledgedAgent,
+    has_prepaid_token: bool,
     result: StatusWriteResult,
 }
 
-impl AgentStatusReconciliation {
-    pub(super) fn new(
-        context: &Arc<WriterContext>,
-        uid: InstanceUid,
-        scope: WriteScope,
-        acknowledged: Option<AcknowledgedAgent>,
-    ) -> Self {
-        Self {
-            context: Arc::clone(context),
-            uid,
-            scope,
-            objects: AgentObjects { context: Arc::clone(context), name: uid.to_string(), has_prepaid_token: true },
-            acknowledged,
-            deleted_object_epoch: 0,
-            missing_in: None,
-            result: StatusWriteResult::Unchanged,
-        }
-    }
-
-    /// Runs the write. Returns the acknowledged object, if it is to be kept, and the result.
-    pub(super) async fn run(mut self) -> (InstanceUid, Option<AcknowledgedAgent>, StatusWriteResult) {
-        let result = self.steps().await;
-        // A read that the server was too busy for costs the token. Otherwise, it would be repeated at once.
-        if self.objects.has_prepaid_token && result != StatusWriteResult::Postponed {
-            self.context.writer.requests.refund();
-        }
-        (self.uid, self.acknowledged, result)
-    }
-
+impl AgentWrite<'_> {
     async fn steps(&mut self) -> StatusWriteResult {
         for _ in 0..MAX_STEPS {
             match self.step().await {
                 Ok(Continue(())) => {}
                 Ok(Break(())) => return self.result,
-                Err(RequestError::Conflict) => self.mark_stale(),
-                Err(RequestError::NotFound) => self.object_deleted(),
+                Err(RequestError::Conflict) => self.object.mark_stale(),
+                Err(RequestError::NotFound) => self.object.state = AcknowledgedState::Deleted,
                 Err(failure) => return self.fail(&failure),
             }
         }
@@ -92,29 +85,20 @@ impl AgentStatusReconciliation {
             self.forget();
             return Ok(Break(()));
         };
-        let Some(acknowledged) = &self.acknowledged else { return self.adopt_or_create(&view).await };
-        if acknowledged.is_stale {
-            self.read().await?;
-            return Ok(Continue(()));
+        match self.object.state {
+            AcknowledgedState::Unknown | AcknowledgedState::Deleted => self.adopt_or_create(&view).await,
+            AcknowledgedState::Stale => self.read().await.map(Continue),
+            AcknowledgedState::Current if self.object.lost_claim() == Some(view.claim_number) => Ok(self.finish(&view)),
+            AcknowledgedState::Current if *self.object.namespace == *view.namespace => self.write(&view).await,
+            AcknowledgedState::Current => self.relocate(&view).await.map(Continue),
         }
-        if acknowledged.lost_claim() == Some(view.claim_number) {
-            if !view.is_connected() {
-                self.release(&view);
-            }
-            return Ok(Break(()));
-        }
-        if *acknowledged.namespace != *view.namespace {
-            self.relocate(&view).await?;
-            return Ok(Continue(()));
-        }
-        self.write(&view).await
     }
 
     /// Adopts the object of an agent that is new to this process, or creates one. An existing object may know more than
     /// the agent has reported so far. An interrupted move leaves two objects; the one with the latest claim knows the
     /// most.
     async fn adopt_or_create(&mut self, view: &AgentView) -> Result<ControlFlow<()>> {
-        let missing_in = self.missing_in.as_deref();
+        let missing_in = (self.object.state == AcknowledgedState::Deleted).then_some(&*self.object.namespace);
         let objects = self.context.cache.get(&self.uid);
         let existing = objects
             .iter()
@@ -124,18 +108,12 @@ impl AgentStatusReconciliation {
             .filter(|object| object.epoch() > 0 || *object.namespace == *view.namespace)
             .max_by_key(|object| (object.epoch(), *object.namespace == *view.namespace));
         if let Some(object) = existing {
-            self.acknowledged = Some(AcknowledgedAgent::unread(&object.namespace, self.deleted_object_epoch));
+            *self.object = AcknowledgedAgent::unread(&object.namespace, self.object.highest_epoch());
         } else if missing_in.is_some() && !view.is_connected() || !self.reserve_object(view) {
-            if !view.is_connected() {
-                self.release(view);
-            }
-            return Ok(Break(()));
+            return Ok(self.finish(view));
         } else {
-            let created = self.create(view, self.deleted_object_epoch).await;
-            if created.is_err() {
-                self.context.writer.quota.lock().release(self.uid);
-            }
-            self.acknowledged = Some(created?);
+            *self.object =
+                self.create(view).await.inspect_err(|_| self.context.writer.quota.lock().release(self.uid))?;
         }
         Ok(Continue(()))
     }
@@ -152,125 +130,117 @@ impl AgentStatusReconciliation {
     }
 
     /// Creates the object in the agent's namespace. If another replica was faster, the next step reads the object.
-    async fn create(&mut self, view: &AgentView, epoch: i64) -> Result<AcknowledgedAgent> {
-        let mut acknowledged = AcknowledgedAgent::unread(&view.namespace, epoch);
-        match self.objects.create(&view.namespace, labels(view)).await {
-            Ok(stored) => {
-                acknowledged.update(stored);
-                self.result = StatusWriteResult::Written;
-            }
+    async fn create(&mut self, view: &AgentView) -> Result<AcknowledgedAgent> {
+        let namespace = &view.namespace;
+        let labels = labels(view).into_iter().filter_map(|(label, value)| Some((label.to_owned(), value?)));
+        let mut agent = DynamicObject::new(&self.uid.to_string(), &ApiResource::erase::<Agent>(&())).within(namespace);
+        agent.metadata.labels = Some(labels.collect());
+        agent.data = json!({"spec": {}});
+        let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
+        let mut created = AcknowledgedAgent::unread(namespace, self.object.highest_epoch());
+        match self.send_write("Create", self.api(namespace).create(&parameters, &agent)).await {
             Err(RequestError::AlreadyExists) => {}
-            Err(failure) => return Err(failure),
+            Err(RequestError::NotFound) => {
+                return Err(RequestError::Refused(format!("namespace {namespace} does not exist")));
+            }
+            stored => created.update(stored?, None),
         }
-        Ok(acknowledged)
+        Ok(created)
     }
 
     /// Reads the object, because it may differ from the acknowledged state.
     async fn read(&mut self) -> Result<()> {
-        let Some(acknowledged) = &mut self.acknowledged else { return Ok(()) };
-        let stored = self.objects.get(&acknowledged.namespace).await?;
-        let (context, uid) = (&self.context, &self.uid);
-        let Some(status) = acknowledged.update_after_read(stored, &context.writer.owner) else { return Ok(()) };
-        if let Some(claim_number) = acknowledged.lost_claim() {
+        let (context, uid) = (self.context, &self.uid);
+        let stored = self.send("Get", self.api(&self.object.namespace).get(&uid.to_string())).await?;
+        let Some(status) = self.object.update_after_read(stored, &context.writer.owner) else { return Ok(()) };
+        if let Some(claim_number) = self.object.lost_claim() {
             debug!(%uid, "another replica has claimed the agent");
             context.writer.metrics.superseded.inc();
             context.views.superseded(uid, claim_number, &status);
         } else {
-            context.views.existing_status_found(uid, &acknowledged.namespace, &status);
+            context.views.existing_status_found(uid, &self.object.namespace, &status);
         }
         Ok(())
-    }
-
-    /// Handles an object that a user or the leader has deleted. If it is created again, its epochs continue.
-    fn object_deleted(&mut self) {
-        if let Some(acknowledged) = self.acknowledged.take() {
-            self.deleted_object_epoch = acknowledged.highest_epoch();
-            self.missing_in = Some(acknowledged.namespace);
-        }
-        self.context.writer.quota.lock().release(self.uid);
     }
 
     /// Moves the object to another namespace. This step creates the new object, the next steps claim it and then delete
     /// the old one.
     async fn relocate(&mut self, view: &AgentView) -> Result<()> {
-        let epoch = self.acknowledged.as_ref().map_or(0, AcknowledgedAgent::highest_epoch);
-        let mut new = self.create(view, epoch).await?;
-        if let Some(old) = &mut self.acknowledged {
-            // The leader deletes the objects of other unfinished moves.
-            old.replaced = None;
-        }
-        new.replaced = self.acknowledged.take().map(Box::new);
-        self.acknowledged = Some(new);
+        let new = self.create(view).await?;
+        // The leader deletes the objects of other unfinished moves.
+        self.object.replaced = None;
+        self.object.replaced = Some(Box::new(mem::replace(self.object, new)));
         Ok(())
     }
 
+    /// Writes the status and the labels that have changed, unless the change may wait. Each patch succeeds only if the
+    /// object still has the acknowledged `resourceVersion`.
     async fn write(&mut self, view: &AgentView) -> Result<ControlFlow<()>> {
-        if self.write_status(view).await?.is_break() {
-            return Ok(Break(()));
-        }
-        self.write_labels(view).await?;
-        self.delete_replaced_object().await;
-        if !view.is_connected() {
-            // From now on, the leader owns the object, until the next claim.
-            self.release(view);
-        }
-        Ok(Break(()))
-    }
-
-    /// Writes the status if it has changed, unless the change may wait.
-    async fn write_status(&mut self, view: &AgentView) -> Result<ControlFlow<()>> {
-        let Some(acknowledged) = &mut self.acknowledged else { return Ok(Continue(())) };
-        let (epoch, generation) = (acknowledged.epoch_for(view.claim_number), acknowledged.generation);
+        let (api, name) = (self.api(&view.namespace), self.uid.to_string());
+        let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
+        let (epoch, generation) = (self.object.epoch_for(view.claim_number), self.object.generation);
         let stamp = Stamp { owner: &self.context.writer.owner, epoch, generation, now: Timestamp::now() };
-        let status = render(view, &acknowledged.previous(), stamp);
-        let (current, wanted) = (acknowledged.status(), json!(status));
-        let Some(patch) = difference(&current, &wanted) else { return Ok(Continue(())) };
-        if self.scope == WriteScope::SkipTextOnly && changes_only_texts(&patch, &current, &wanted) {
-            self.result = StatusWriteResult::TextsDeferred;
-            return Ok(Break(()));
+        let (current, wanted) = (self.object.status(), json!(render(view, &self.object.previous(), stamp)));
+        if let Some(status) = difference(&current, &wanted) {
+            if self.scope == WriteScope::SkipTextOnly && changes_only_texts(&status, &current, &wanted) {
+                self.result = StatusWriteResult::TextsDeferred;
+                return Ok(Break(()));
+            }
+            self.object.record_claim(view.claim_number);
+            let patch = json!({"metadata": {"resourceVersion": self.object.resource_version}, "status": status});
+            let stored = self.send_write("Status", api.patch_status(&name, &parameters, &Patch::Merge(patch))).await?;
+            self.object.update(stored, view.record.description.as_ref());
         }
-        acknowledged.record_claim(view.claim_number);
-        let stored = self.objects.patch_status(acknowledged, &patch).await?;
-        acknowledged.update(stored);
-        self.result = StatusWriteResult::Written;
-        self.context.views.status_written(&self.uid, view.claim_number, &status);
-        Ok(Continue(()))
+        let labels = self.object.changed_labels(labels(view));
+        if !labels.is_empty() {
+            let patch = json!({"metadata": {"resourceVersion": self.object.resource_version, "labels": labels}});
+            let stored = self.send_write("Labels", api.patch(&name, &parameters, &Patch::Merge(patch))).await?;
+            self.object.update(stored, view.record.description.as_ref());
+        }
+        self.delete_replaced_object(&name).await;
+        Ok(self.finish(view))
     }
 
-    async fn write_labels(&mut self, view: &AgentView) -> Result<()> {
-        let Some(acknowledged) = &mut self.acknowledged else { return Ok(()) };
-        let patch = acknowledged.changed_labels(labels(view));
-        if !patch.is_empty() {
-            let stored = self.objects.patch_labels(acknowledged, patch).await?;
-            acknowledged.update(stored);
-            self.result = StatusWriteResult::Written;
-        }
-        Ok(())
-    }
-
-    /// Deletes the object in the previous namespace. A failure is not retried, because the leader deletes the object
-    /// with the lower epoch.
-    async fn delete_replaced_object(&mut self) {
-        let Some(replaced) = self.acknowledged.as_mut().and_then(|agent| agent.replaced.take()) else { return };
-        if let Err(failure) = self.objects.delete(&replaced).await {
+    /// Deletes the object in the previous namespace, unless it was created again. A failure is not retried, because the
+    /// leader deletes the object with the lower epoch.
+    async fn delete_replaced_object(&mut self, name: &str) {
+        let Some(replaced) = self.object.replaced.take() else { return };
+        let preconditions = Preconditions { uid: Some(replaced.object_uid.to_string()), resource_version: None };
+        let parameters = DeleteParams::default().preconditions(preconditions);
+        if let Err(failure) = self.send_write("Delete", self.api(&replaced.namespace).delete(name, &parameters)).await {
             debug!(uid = %self.uid, namespace = &*replaced.namespace, %failure, "cannot delete the previous Agent object; the leader will delete it");
         }
     }
 
-    fn release(&mut self, view: &AgentView) {
-        self.forget();
-        self.context.views.status_finished(&self.uid, view.claim_number);
+    /// Ends the write. If the agent is disconnected, the leader owns the object from now on, until the next claim.
+    fn finish(&mut self, view: &AgentView) -> ControlFlow<()> {
+        if !view.is_connected() {
+            self.forget();
+            self.context.views.status_finished(&self.uid, view.claim_number);
+        }
+        Break(())
     }
 
     fn forget(&mut self) {
-        self.acknowledged = None;
+        self.object.state = AcknowledgedState::Unknown;
         self.context.writer.quota.lock().release(self.uid);
     }
 
-    fn mark_stale(&mut self) {
-        if let Some(acknowledged) = &mut self.acknowledged {
-            acknowledged.is_stale = true;
+    fn api(&self, namespace: &str) -> Api<DynamicObject> {
+        Api::namespaced_with(self.context.client.clone(), namespace, &ApiResource::erase::<Agent>(&()))
+    }
+
+    async fn send_write<T>(&mut self, kind: &'static str, request: impl Future<Output = kube::Result<T>>) -> Result<T> {
+        if !mem::take(&mut self.has_prepaid_token) {
+            self.context.writer.requests.acquire().await;
         }
+        self.send(kind, request).await.inspect(|_| self.result = StatusWriteResult::Written)
+    }
+
+    async fn send<T>(&self, kind: &'static str, request: impl Future<Output = kube::Result<T>>) -> Result<T> {
+        let result = self.context.writer.requests.send(request).await;
+        self.context.writer.metrics.count_request(kind, &result);
+        result
     }
 
     fn fail(&mut self, failure: &RequestError) -> StatusWriteResult {
@@ -278,7 +248,7 @@ impl AgentStatusReconciliation {
             return StatusWriteResult::Postponed;
         }
         // The server may have processed the request.
-        self.mark_stale();
+        self.object.mark_stale();
         if let RequestError::Unreachable(_) = failure {
             return StatusWriteResult::Postponed;
         }

@@ -179,7 +179,10 @@ mod tests {
 
     #[test]
     fn object_with_lower_epoch_is_surplus_unless_spec_access_is_set() {
-        let claimed = |epoch: i64| json!({"connection": {"replica": "replica-0", "incarnation": "1111111111", "epoch": epoch, "since": MADE}});
+        let claimed = |epoch: i64| {
+            json!({"connection": {"transport": "WebSocket", "method": "Anonymous", "remoteAddress": "10.0.0.9:1",
+                "identity": "anonymous", "replica": "replica-0", "incarnation": "1111111111", "epoch": epoch, "since": MADE}})
+        };
         for (case, there, here, decided, expected) in [
             ("moved here", claimed(3), claimed(4), None, &["there"][..]),
             ("not yet claimed here", claimed(3), json!({}), None, &["here"][..]),

@@ -22,7 +22,7 @@ use super::{
     metrics::StatusWriterMetrics,
     object_limit::{ObjectLimits, ObjectQuota},
     queue::{Urgency, WriteQueue, WriteScope},
-    reconcile::AgentStatusReconciliation,
+    reconcile::reconcile,
     render::Owner,
 };
 use crate::{
@@ -35,8 +35,6 @@ use crate::{
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
 /// How often a flush checks whether all changes are written.
 const FLUSH_CHECK: Duration = Duration::from_millis(20);
-/// How long the task sleeps when no write is due.
-const IDLE_SLEEP: Duration = Duration::from_secs(3_600);
 
 /// The source of agent views. The writer's task calls these methods, so they must not block.
 pub trait AgentViews: Send + Sync + 'static {
@@ -50,10 +48,6 @@ pub trait AgentViews: Send + Sync + 'static {
     /// [`super::from_status::record_from_status`]. The writer then calls [`Self::view`] again, which returns `None` if
     /// the object belongs to that session.
     fn existing_status_found(&self, uid: &InstanceUid, namespace: &str, status: &AgentStatus);
-
-    /// Reports that the API server has stored this status for this session. `connection` contains the session's epoch.
-    /// If the status shows that a re-offer was granted, it may be sent now.
-    fn status_written(&self, uid: &InstanceUid, claim_number: u64, status: &AgentStatus);
 
     /// Reports that another replica's session has claimed the agent from this session, with this status. The writer
     /// writes nothing more for this session, which may be older than the one in the latest view. If this session is
@@ -105,8 +99,8 @@ pub(super) struct StatusWriterInner {
 }
 
 /// The state that all writes share.
-pub(super) struct WriterContext {
-    pub(super) writer: Arc<StatusWriterInner>,
+pub(super) struct WriterContext<'a> {
+    pub(super) writer: &'a StatusWriterInner,
     pub(super) client: Client,
     pub(super) cache: AgentCache,
     pub(super) views: Arc<dyn AgentViews>,
@@ -167,7 +161,7 @@ impl StatusWriter {
     pub async fn run(self, client: Client, cache: AgentCache, views: Arc<dyn AgentViews>) {
         cache.synced().await;
         let shared = &*self.shared;
-        let context = Arc::new(WriterContext { writer: Arc::clone(&self.shared), client, cache, views });
+        let context = WriterContext { writer: shared, client, cache, views };
         let mut acknowledged = AcknowledgedAgents::default();
         let mut changes = context.cache.changes();
         let mut writes = FuturesUnordered::new();
@@ -176,11 +170,8 @@ impl StatusWriter {
         loop {
             let next = loop {
                 match shared.next(writes.len()) {
-                    Ok((uid, scope)) => {
-                        let agent = acknowledged.begin_write(uid);
-                        writes.push(AgentStatusReconciliation::new(&context, uid, scope, agent).run());
-                    }
-                    Err(due) => break due.unwrap_or_else(|| now().instant + IDLE_SLEEP),
+                    Ok((uid, scope)) => writes.push(reconcile(&context, uid, scope, acknowledged.begin_write(uid))),
+                    Err(due) => break due.unwrap_or_else(|| now().instant + HOUSEKEEPING),
                 }
             };
             tokio::select! {
@@ -217,11 +208,7 @@ impl StatusWriterInner {
             return Err(None);
         }
         self.requests.try_acquire().map_err(Some)?;
-        let next = queue.pop(now().instant);
-        if next.is_err() {
-            self.requests.refund();
-        }
-        next
+        queue.pop(now().instant).inspect_err(|_| self.requests.refund())
     }
 
     fn run_housekeeping(&self, cache: &AgentCache) {

@@ -243,7 +243,8 @@ pub enum AgentTransport {
     /// A WebSocket.
     WebSocket,
     /// Plain HTTP.
-    #[serde(rename = "HTTP")]
+    // A transport of a newer version is read as this one, which promises the least.
+    #[serde(rename = "HTTP", other)]
     Http,
 }
 
@@ -471,6 +472,7 @@ pub enum NotStored {
     /// The fleet already has the maximum number of Secrets.
     TooMany,
     /// The API server rejects the Secret, or another Secret has the same name.
+    #[serde(other)]
     Refused,
 }
 

@@ -53,10 +53,6 @@ impl AgentViews for Bridge {
         });
     }
 
-    fn status_written(&self, _uid: &InstanceUid, _claim_number: u64, _status: &AgentStatus) {
-        // The cache delivers the result.
-    }
-
     fn superseded(&self, uid: &InstanceUid, claim_number: u64, by: &AgentStatus) {
         let owner = &self.settings.owner;
         let Some(object) = summarise_status(*uid, "", by) else { return };

@@ -125,7 +125,7 @@ impl StatusClaim {
     /// Returns whether the agent polls this replica although a newer session at another replica uses a WebSocket. One
     /// agent never does both, so there are two agents (DUP-02).
     pub(super) fn is_duplicate_poller(&self, remote: RemoteStatusOwner<'_>, replica: &str) -> bool {
-        remote.connection.transport == Some(AgentTransport::WebSocket)
+        remote.connection.transport == AgentTransport::WebSocket
             && matches!(self.period, Some((Channel::Http, since)) if !remote.is_older(since, replica))
     }
 
@@ -160,7 +160,7 @@ impl StatusClaim {
             self.reclaim(Some(by.claim_id()));
             return CompetingSession::Ended;
         }
-        let is_socket = by.connection.transport == Some(AgentTransport::WebSocket) || channel != Channel::Http;
+        let is_socket = by.connection.transport == AgentTransport::WebSocket || channel != Channel::Http;
         if by.is_older(since, replica) && is_socket {
             self.state = StatusOwnership::OwnedElsewhere;
             return CompetingSession::Older;
@@ -252,7 +252,7 @@ mod tests {
             epoch: 2,
             // The status contains whole seconds.
             since: Timestamp::constant(since.as_second(), 0),
-            transport: Some(transport),
+            transport,
         }
     }
 

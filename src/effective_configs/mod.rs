@@ -11,19 +11,16 @@
 //!
 //! This module does not depend on sessions or on the status of Agent objects.
 
-mod metrics;
 pub mod queue;
 pub mod redaction;
 pub mod secret;
 mod store;
 pub mod unused;
-mod write;
 
 #[cfg(test)]
 mod tests;
 
 pub use self::{
-    metrics::EffectiveConfigMetrics,
     queue::{EffectiveConfigStorageResult, SubmitResult},
     store::{Store, StoreObserver},
 };

@@ -9,8 +9,7 @@ use std::{
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::{core::PartialObjectMeta, runtime::watcher::Event};
-use opamp::InstanceUid;
-use prometheus_client::encoding::EncodeLabelValue;
+use opamp::{InstanceUid, time::retry_delay};
 
 use super::secret::{Draft, EffectiveConfigSecret, fleet_prefix};
 use crate::{
@@ -26,9 +25,9 @@ const MAX_WAITING_BYTES: usize = 16 << 20;
 /// their text again when their configuration changes.
 const MAX_REJECTED_AGENTS: usize = MAX_PER_FLEET;
 /// Delay before the first retry after the API server rejected a write. The delay doubles with each retry. The text is
-/// dropped after the longest delay.
+/// dropped after the last retry.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
-const LAST_RETRY: Duration = Duration::from_secs(64);
+const MAX_RETRIES: u32 = 7;
 
 /// The result of submitting a text.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -66,7 +65,7 @@ pub struct WatchChanges {
 }
 
 /// The result of an attempt to write a text.
-#[derive(Clone, Copy, Debug, EncodeLabelValue, Eq, Hash, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum WriteResult {
     /// The Secret exists with this content. This or another replica created it.
     Done,
@@ -82,18 +81,14 @@ pub enum WriteResult {
 struct PendingEffectiveConfig {
     draft: Draft,
     agents: HashSet<InstanceUid>,
-    retry_delay: Duration,
+    retries: u32,
     due: Instant,
 }
 
 impl PendingEffectiveConfig {
     fn results(&self, not_stored: Option<NotStored>) -> Vec<EffectiveConfigStorageResult> {
         let secret: Arc<str> = self.draft.key.name.as_str().into();
-        let result = |agent: &InstanceUid| EffectiveConfigStorageResult {
-            agent: *agent,
-            secret: Arc::clone(&secret),
-            not_stored,
-        };
+        let result = |&agent| EffectiveConfigStorageResult { agent, secret: Arc::clone(&secret), not_stored };
         self.agents.iter().map(result).collect()
     }
 }
@@ -115,9 +110,8 @@ impl EffectiveConfigQueue {
         Self { stored: ObjectCache::new(parts), waiting: BTreeMap::new(), rejected_agents: BTreeMap::new() }
     }
 
-    /// Submits the text that an agent runs now. It replaces the agent's previous text, if that is still waiting.
+    /// Submits the text that an agent runs now. Call [`Self::cancel`] first.
     pub fn submit(&mut self, draft: Draft, agent: InstanceUid, now: Instant) -> SubmitResult {
-        self.cancel(agent);
         let key = draft.key.clone();
         let name: Arc<str> = key.name.as_str().into();
         match self.stored.get(&key) {
@@ -134,7 +128,7 @@ impl EffectiveConfigQueue {
                 return SubmitResult::QueueFull;
             }
         }
-        let new = || PendingEffectiveConfig { draft, agents: HashSet::new(), retry_delay: FIRST_RETRY, due: now };
+        let new = || PendingEffectiveConfig { draft, agents: HashSet::new(), retries: 0, due: now };
         self.waiting.entry(key).or_insert_with(new).agents.insert(agent);
         SubmitResult::Waits(name)
     }
@@ -203,9 +197,9 @@ impl EffectiveConfigQueue {
                 Vec::new()
             }
             // Report the rejection immediately, although a retry may succeed.
-            WriteResult::Refused if waiting.retry_delay <= LAST_RETRY => {
-                waiting.due = now + waiting.retry_delay;
-                waiting.retry_delay *= 2;
+            WriteResult::Refused if waiting.retries < MAX_RETRIES => {
+                waiting.due = now + retry_delay(FIRST_RETRY, waiting.retries, Duration::MAX);
+                waiting.retries += 1;
                 waiting.results(Some(NotStored::Refused))
             }
             WriteResult::Refused | WriteResult::Occupied => self.remove(key, Some(NotStored::Refused)),
@@ -260,8 +254,8 @@ impl EffectiveConfigQueue {
     }
 
     /// Returns the number of stored Secrets and the number of waiting texts.
-    #[must_use]
-    pub fn counts(&self) -> (usize, usize) {
+    #[cfg(test)]
+    pub(super) fn counts(&self) -> (usize, usize) {
         (self.stored.iter().count(), self.waiting.len())
     }
 }

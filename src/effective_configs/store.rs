@@ -2,32 +2,29 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
-use kube::{Client, core::PartialObjectMeta};
+use kube::{Api, Client, api::PostParams, core::PartialObjectMeta};
 use opamp::{InstanceUid, reports::EffectiveConfigText};
 use opamp_server::now;
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
-    time::{MissedTickBehavior, interval, sleep_until},
+    time::{sleep, timeout_at},
 };
 
 use super::{
-    metrics::EffectiveConfigMetrics,
-    queue::{EffectiveConfigQueue, EffectiveConfigStorageResult, SubmitResult, WatchChanges},
+    queue::{EffectiveConfigQueue, EffectiveConfigStorageResult, SubmitResult, WatchChanges, WriteResult},
     secret::{Draft, EFFECTIVE_CONFIG_TYPE, EffectiveConfigSecret},
-    write::write,
 };
 use crate::{
+    api::FIELD_MANAGER,
     fleets::FleetEntry,
-    kubernetes::{ApiRequests, ObjectKey, Scope, WatchClient, watch_config},
+    kubernetes::{ApiRequests, ObjectKey, RequestError, Scope, WatchClient, watch_config},
 };
 
 /// Interval for asking agents for their texts again when there is space.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Wait time if nothing is due.
-const MAX_WAIT: Duration = Duration::from_secs(3_600);
 
 /// Receives notifications about the agents whose texts are stored. The store's task calls these methods without holding
 /// any of its locks. They must return immediately.
@@ -54,7 +51,6 @@ struct EffectiveConfigStoreInner {
     queue: Mutex<EffectiveConfigQueue>,
     scope: Scope,
     requests: ApiRequests,
-    metrics: EffectiveConfigMetrics,
     wake: Notify,
 }
 
@@ -62,9 +58,9 @@ impl Store {
     /// Creates a store. It accepts texts immediately and writes them while [`Self::run`] is running. `requests` has the
     /// budget of the status writer.
     #[must_use]
-    pub fn new(scope: Scope, requests: ApiRequests, metrics: EffectiveConfigMetrics) -> Self {
+    pub fn new(scope: Scope, requests: ApiRequests) -> Self {
         let queue = Mutex::new(EffectiveConfigQueue::new(scope.parts()));
-        Self { shared: Arc::new(EffectiveConfigStoreInner { queue, scope, requests, metrics, wake: Notify::new() }) }
+        Self { shared: Arc::new(EffectiveConfigStoreInner { queue, scope, requests, wake: Notify::new() }) }
     }
 
     /// Redacts and stores the configuration that an agent of `fleet` reports. `secret_sources` are the fleets whose
@@ -76,19 +72,11 @@ impl Store {
         fleet: &FleetEntry,
         secret_sources: &(impl Iterator<Item = &'f FleetEntry> + Clone),
     ) -> SubmitResult {
-        let result = match Draft::of(text, fleet, secret_sources) {
-            Ok(draft) => self.shared.queue.lock().submit(draft, agent, now().instant),
-            Err(reason) => {
-                self.shared.queue.lock().cancel(agent);
-                SubmitResult::Not(reason)
-            }
-        };
-        match result {
-            SubmitResult::AlreadyStored(_) | SubmitResult::QueueFull => {}
-            SubmitResult::Waits(_) => self.shared.wake.notify_one(),
-            SubmitResult::Not(reason) => self.shared.metrics.count_not_stored(reason),
-        }
-        result
+        let draft = Draft::of(text, fleet, secret_sources);
+        let mut queue = self.shared.queue.lock();
+        queue.cancel(agent);
+        self.shared.wake.notify_one();
+        draft.map_or_else(SubmitResult::Not, |draft| queue.submit(draft, agent, now().instant))
     }
 
     /// Returns all Secrets that hold effective configurations, or `None` until all were listed.
@@ -109,43 +97,66 @@ impl Store {
         let config = watch_config().fields(&format!("type={EFFECTIVE_CONFIG_TYPE}"));
         // Watch only the metadata, because the content may contain secrets that were not recognized.
         let mut events = watches.watch_scope::<PartialObjectMeta<Secret>>(&shared.scope, &config);
-        let mut in_flight = FuturesUnordered::new();
-        let mut retries = interval(RETRY_INTERVAL);
-        retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            let mut wait_until = now().instant + MAX_WAIT;
-            // Write one Secret at a time. A hundred writes take a second, and status updates of Agents share the rate
-            // limit.
-            if in_flight.is_empty() {
-                let next = shared.queue.lock().next(now().instant);
-                match next {
-                    Ok(draft) => in_flight.push(write(client.clone(), shared.requests.clone(), draft)),
-                    Err(due) => wait_until = due.unwrap_or(wait_until),
-                }
+        let watch = async {
+            while let Some((part, event)) = events.next().await {
+                let changes = shared.queue.lock().apply(&part, event);
+                notify(changes, &*observer);
+                shared.wake.notify_one();
             }
-            tokio::select! {
-                Some((part, event)) = events.next() => {
-                    let changes = shared.queue.lock().apply(&part, event);
-                    notify(changes, &*observer);
+        };
+        let ask_rejected_agents = async {
+            loop {
+                sleep(RETRY_INTERVAL).await;
+                let rejected = shared.queue.lock().take_rejected_agents();
+                rejected.into_iter().for_each(|agent| observer.space_available(agent));
+            }
+        };
+        tokio::join!(watch, ask_rejected_agents, self.write_all(&client, &*observer));
+    }
+
+    /// Writes one Secret at a time. A hundred writes take a second, and status updates of Agents share the rate limit.
+    async fn write_all(&self, client: &Client, observer: &dyn StoreObserver) {
+        let EffectiveConfigStoreInner { queue, requests, wake, .. } = &*self.shared;
+        loop {
+            let next = queue.lock().next(now().instant);
+            match next {
+                Ok(draft) => {
+                    let result = write(client.clone(), requests, &draft).await;
+                    let changes = queue.lock().finish_write(&draft, result, now().instant);
+                    notify(changes, observer);
                 }
-                Some((draft, result)) = in_flight.next(), if !in_flight.is_empty() => {
-                    shared.metrics.count_write(result);
-                    let changes = shared.queue.lock().finish_write(&draft, result, now().instant);
-                    notify(changes, &*observer);
-                }
-                () = shared.wake.notified() => {}
-                () = sleep_until(wait_until.into()) => {}
-                _ = retries.tick() => shared.ask_rejected_agents(&*observer),
+                Err(Some(due)) => timeout_at(due.into(), wake.notified()).await.unwrap_or_default(),
+                Err(None) => wake.notified().await,
             }
         }
     }
 }
 
-impl EffectiveConfigStoreInner {
-    fn ask_rejected_agents(&self, observer: &dyn StoreObserver) {
-        let rejected = self.queue.lock().take_rejected_agents();
-        rejected.into_iter().for_each(|agent| observer.space_available(agent));
-        self.metrics.set_counts(self.queue.lock().counts());
+/// Tries to write a Secret. An existing Secret with the same content is a success. `client` must not retry requests,
+/// because the store does.
+async fn write(client: Client, requests: &ApiRequests, draft: &Draft) -> WriteResult {
+    let secrets: Api<Secret> = Api::namespaced(client, &draft.key.namespace);
+    let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
+    let is_stored = match requests.write(secrets.create(&parameters, &draft.secret)).await {
+        Err(RequestError::AlreadyExists) => {
+            let existing = requests.send(secrets.get(&draft.key.name)).await;
+            existing.map(|found| found.type_ == draft.secret.type_ && found.data == draft.secret.data)
+        }
+        created => created.map(|_| true),
+    };
+    match is_stored {
+        Ok(true) => WriteResult::Done,
+        Ok(false) => {
+            tracing::warn!(secret = %draft.key, "a Secret with this name has different content; delete it");
+            WriteResult::Occupied
+        }
+        Err(RequestError::Throttled { .. } | RequestError::Unreachable(_) | RequestError::NoAnswer) => {
+            WriteResult::Postponed
+        }
+        Err(error) => {
+            tracing::warn!(secret = %draft.key, %error, "cannot store an effective configuration; retrying");
+            WriteResult::Refused
+        }
     }
 }
 

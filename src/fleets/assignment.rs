@@ -207,6 +207,8 @@ fn precedence(fleet: &FleetEntry) -> (Reverse<i32>, jiff::Timestamp, &str, &str)
 
 #[cfg(test)]
 mod tests {
+    use opamp::reports::AttributeMap;
+
     use std::collections::BTreeMap;
 
     use jiff::Timestamp;
@@ -262,7 +264,10 @@ mod tests {
     }
 
     fn linux() -> Attributes {
-        Attributes { identifying: BTreeMap::from([("os.type".into(), "linux".into())]), ..Attributes::default() }
+        Attributes {
+            identifying: AttributeMap::from_iter([("os.type".into(), "linux".into())]),
+            ..Attributes::default()
+        }
     }
 
     fn input<'a>(attributes: Option<&'a Attributes>, home: Option<&'a str>) -> AssignmentInput<'a> {

@@ -36,34 +36,53 @@ impl fmt::Display for ObjectKey {
     }
 }
 
+/// The key of an object in an [`ObjectCache`].
+pub trait ObjectCacheKey: Clone + Ord {
+    /// Returns the key of an object, or `None` if the cache must ignore the object.
+    fn of_object(object: &impl Resource) -> Option<Self>;
+
+    /// Returns the namespace of the object.
+    fn namespace(&self) -> &str;
+}
+
+impl ObjectCacheKey for ObjectKey {
+    fn of_object(object: &impl Resource) -> Option<Self> {
+        Some(Self::of(object))
+    }
+
+    fn namespace(&self) -> &str {
+        &self.namespace
+    }
+}
+
 /// What one watch covers: a namespace, or all namespaces if `None`.
 pub type WatchNamespace = Option<String>;
 
 /// An object that was created, changed or deleted.
 #[derive(Debug, Eq, PartialEq)]
-pub struct ObjectChange<T> {
+pub struct ObjectChange<T, Key = ObjectKey> {
     /// The object's key.
-    pub key: ObjectKey,
+    pub key: Key,
     /// The state that was known before.
     pub previous: Option<T>,
 }
 
 #[derive(Debug)]
 struct CachedObject<T> {
-    version: String,
+    version: Box<str>,
     object: T,
 }
 
 /// The objects of one kind, from one or several watches.
 #[derive(Debug)]
-pub struct ObjectCache<T> {
-    known: BTreeMap<ObjectKey, CachedObject<T>>,
+pub struct ObjectCache<T, Key = ObjectKey> {
+    known: BTreeMap<Key, CachedObject<T>>,
     /// For each watch, the objects in its current list so far.
-    listings: BTreeMap<WatchNamespace, BTreeSet<ObjectKey>>,
+    listings: BTreeMap<WatchNamespace, BTreeSet<Key>>,
     unlisted: BTreeSet<WatchNamespace>,
 }
 
-impl<T> ObjectCache<T> {
+impl<T, Key: ObjectCacheKey> ObjectCache<T, Key> {
     /// Creates an empty cache. It is complete once each of the parts was listed.
     #[must_use]
     pub fn new(parts: impl IntoIterator<Item = WatchNamespace>) -> Self {
@@ -78,25 +97,27 @@ impl<T> ObjectCache<T> {
         part: &WatchNamespace,
         event: watcher::Event<K>,
         reduce: impl FnOnce(K) -> Option<T>,
-    ) -> Vec<ObjectChange<T>> {
+    ) -> Vec<ObjectChange<T, Key>> {
         match event {
             watcher::Event::Init => {
                 self.listings.insert(part.clone(), BTreeSet::new());
                 Vec::new()
             }
             watcher::Event::InitApply(object) => {
-                self.listings.entry(part.clone()).or_default().insert(ObjectKey::of(&object));
+                self.listings.entry(part.clone()).or_default().extend(Key::of_object(&object));
                 self.insert(object, reduce)
             }
             watcher::Event::InitDone => self.finish_list(part),
             watcher::Event::Apply(object) => self.insert(object, reduce),
-            watcher::Event::Delete(object) => self.remove(ObjectKey::of(&object)).into_iter().collect(),
+            watcher::Event::Delete(object) => {
+                Key::of_object(&object).and_then(|key| self.remove(key)).into_iter().collect()
+            }
         }
     }
 
-    fn insert<K: Resource>(&mut self, object: K, reduce: impl FnOnce(K) -> Option<T>) -> Vec<ObjectChange<T>> {
-        let key = ObjectKey::of(&object);
-        let version = object.resource_version().unwrap_or_default();
+    fn insert<K: Resource>(&mut self, object: K, reduce: impl FnOnce(K) -> Option<T>) -> Vec<ObjectChange<T, Key>> {
+        let Some(key) = Key::of_object(&object) else { return Vec::new() };
+        let version = object.resource_version().unwrap_or_default().into_boxed_str();
         if self.known.get(&key).is_some_and(|known| known.version == version) {
             return Vec::new();
         }
@@ -105,15 +126,15 @@ impl<T> ObjectCache<T> {
         vec![ObjectChange { key, previous: previous.map(|known| known.object) }]
     }
 
-    fn remove(&mut self, key: ObjectKey) -> Option<ObjectChange<T>> {
+    fn remove(&mut self, key: Key) -> Option<ObjectChange<T, Key>> {
         let known = self.known.remove(&key)?;
         Some(ObjectChange { key, previous: Some(known.object) })
     }
 
-    fn finish_list(&mut self, part: &WatchNamespace) -> Vec<ObjectChange<T>> {
+    fn finish_list(&mut self, part: &WatchNamespace) -> Vec<ObjectChange<T, Key>> {
         self.unlisted.remove(part);
         let listed = self.listings.remove(part).unwrap_or_default();
-        let is_covered = |key: &ObjectKey| part.as_ref().is_none_or(|namespace| key.namespace == *namespace);
+        let is_covered = |key: &Key| part.as_ref().is_none_or(|namespace| key.namespace() == namespace);
         let deleted: Vec<_> =
             self.known.keys().filter(|key| is_covered(key) && !listed.contains(key)).cloned().collect();
         deleted.into_iter().filter_map(|key| self.remove(key)).collect()
@@ -127,36 +148,42 @@ impl<T> ObjectCache<T> {
 
     /// Returns the known state of an object.
     #[must_use]
-    pub fn get(&self, key: &ObjectKey) -> Option<&T> {
+    pub fn get(&self, key: &Key) -> Option<&T> {
         self.known.get(key).map(|known| &known.object)
     }
 
     /// Returns the known state of an object, so that the caller can extend it.
-    pub fn get_mut(&mut self, key: &ObjectKey) -> Option<&mut T> {
+    pub fn get_mut(&mut self, key: &Key) -> Option<&mut T> {
         self.known.get_mut(key).map(|known| &mut known.object)
     }
 
     /// Returns the `resourceVersion` of an object.
     #[must_use]
-    pub fn version(&self, key: &ObjectKey) -> Option<&str> {
-        self.known.get(key).map(|known| known.version.as_str())
+    pub fn version(&self, key: &Key) -> Option<&str> {
+        self.known.get(key).map(|known| &*known.version)
     }
 
     /// Iterates over all objects.
-    pub fn iter(&self) -> impl Iterator<Item = (&ObjectKey, &T)> {
+    #[must_use]
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&Key, &T)> {
         self.known.iter().map(|(key, known)| (key, &known.object))
     }
 
+    /// Iterates over the objects from this key on.
+    pub fn iter_from(&self, first: Key) -> impl Iterator<Item = (&Key, &T)> {
+        self.known.range(first..).map(|(key, known)| (key, &known.object))
+    }
+}
+
+impl<T> ObjectCache<T> {
     /// Returns the objects of a namespace whose names start with `prefix`, sorted by name.
     pub fn with_name_prefix<'a>(
         &'a self,
         namespace: &'a str,
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a T)> {
-        self.known
-            .range(ObjectKey::new(namespace, prefix)..)
+        self.iter_from(ObjectKey::new(namespace, prefix))
             .take_while(move |(key, _)| key.namespace == namespace && key.name.starts_with(prefix))
-            .map(|(key, known)| (key, &known.object))
     }
 }
 

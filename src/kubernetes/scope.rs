@@ -2,9 +2,6 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use k8s_openapi::NamespaceResourceScope;
-use kube::{Api, Client, Resource};
-
 use super::WatchNamespace;
 
 /// The namespaces that this operator reads and writes.
@@ -44,20 +41,6 @@ impl Scope {
         match self {
             Self::All => vec![None],
             Self::Namespaces(namespaces) => namespaces.iter().cloned().map(Some).collect(),
-        }
-    }
-
-    /// Returns one API for each part of the scope.
-    #[must_use]
-    pub fn apis<K>(&self, client: &Client) -> Vec<Api<K>>
-    where
-        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
-    {
-        match self {
-            Self::All => vec![Api::all(client.clone())],
-            Self::Namespaces(namespaces) => {
-                namespaces.iter().map(|namespace| Api::namespaced(client.clone(), namespace)).collect()
-            }
         }
     }
 }

@@ -1,27 +1,24 @@
 //! Opens watches. Logs when a watch breaks and when it works again, and tracks the age of each watch.
 
-use std::{fmt::Debug, future::ready, pin::Pin, task};
+use std::{fmt::Debug, future::ready};
 
 use futures::{
     StreamExt as _,
     stream::{BoxStream, select_all},
 };
-use http::{Request, Response};
 use k8s_openapi::NamespaceResourceScope;
 use kube::{
     Api, Client, Config, Resource,
-    client::{Body, ClientBuilder},
     runtime::{
         WatchStreamExt as _,
         watcher::{self, Event, watcher},
     },
 };
 use serde::de::DeserializeOwned;
-use tower::{Service, layer::layer_fn};
 
 use super::{
     ObjectKey, Scope, WatchAges, WatchBackoff, WatchNamespace, client::configure_for_watches, error::describe_watch,
-    watch_ages::WatchTarget, watch_config,
+    watch_config,
 };
 
 /// A client for watches, which notices if the server stops responding. Clones share their connections and ages.
@@ -32,7 +29,6 @@ pub struct WatchClient {
 }
 
 impl From<Client> for WatchClient {
-    /// Wraps an existing client. The ages of its watches are not updated.
     fn from(client: Client) -> Self {
         Self { client, ages: WatchAges::default() }
     }
@@ -41,10 +37,7 @@ impl From<Client> for WatchClient {
 impl WatchClient {
     /// Creates a client with suitable timeouts for watches.
     pub fn new(config: &Config) -> Result<Self, kube::Error> {
-        let ages = WatchAges::default();
-        let builder = ClientBuilder::try_from(configure_for_watches(config))?;
-        let client = builder.with_layer(&layer_fn(|inner| WatchAgeService { inner, ages: ages.clone() })).build();
-        Ok(Self { client, ages })
+        Client::try_from(configure_for_watches(config)).map(Self::from)
     }
 
     /// Returns the client. Use it for reads that belong to a watch, and to create the `Api` for [`Self::watch`].
@@ -64,20 +57,22 @@ impl WatchClient {
     #[must_use]
     pub fn watch<K>(&self, api: Api<K>, config: watcher::Config) -> BoxStream<'static, Option<Event<K>>>
     where
-        K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+        K: Clone + Debug + DeserializeOwned + Send + 'static,
     {
-        let open = self.ages.open(WatchTarget::new(api.resource_url(), &config));
+        let (path, namespace) = (api.resource_url().to_owned(), api.namespace().map(str::to_owned));
+        let api = api_for(self.ages.track(&K::plural(&()), api.into_client()), namespace.as_deref());
         let mut is_broken = false;
         watcher(api, config)
             .backoff(WatchBackoff)
             .map(move |event| {
                 match &event {
                     Err(error) if !is_broken => {
-                        tracing::warn!(path = open.path(), error = describe_watch(error), "watch failed; retrying");
+                        tracing::warn!(path, error = describe_watch(error), "watch failed; retrying");
                         is_broken = true;
                     }
                     Ok(Event::InitApply(_) | Event::InitDone | Event::Apply(_) | Event::Delete(_)) if is_broken => {
-                        tracing::info!(path = open.path(), "watch works again");
+                        tracing::info!(path, "watch works again");
                         is_broken = false;
                     }
                     // `Init` comes before the request to the server, so it does not show that the watch works.
@@ -120,89 +115,23 @@ impl WatchClient {
         config: &watcher::Config,
     ) -> BoxStream<'static, (WatchNamespace, Event<K>)>
     where
-        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
-            + Clone
-            + Debug
-            + DeserializeOwned
-            + Send
-            + 'static,
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+        K: Clone + Debug + DeserializeOwned + Send + 'static,
     {
-        let watches = scope.parts().into_iter().zip(scope.apis::<K>(&self.client)).map(|(part, api)| {
-            let events = self.watch(api, config.clone());
+        let watches = scope.parts().into_iter().map(|part| {
+            let events = self.watch(api_for(self.client.clone(), part.as_deref()), config.clone());
             events.filter_map(move |event| ready(event.map(|event| (part.clone(), event)))).boxed()
         });
         select_all(watches).boxed()
     }
 }
 
-/// Records each watch that the server opens. kube's watcher does not report when it opens a watch again.
-struct WatchAgeService<S> {
-    inner: S,
-    ages: WatchAges,
-}
-
-impl<S, B> Service<Request<Body>> for WatchAgeService<S>
-where
-    S: Service<Request<Body>, Response = Response<B>>,
-    S::Future: Send + 'static,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<S::Response, S::Error>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut task::Context<'_>) -> task::Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let target = WatchTarget::from_request(request.uri());
-        let ages = self.ages.clone();
-        let response = self.inner.call(request);
-        Box::pin(async move {
-            let response = response.await?;
-            if let Some(target) = target.filter(|_| response.status().is_success()) {
-                ages.record_opened(&target);
-            }
-            Ok(response)
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{convert::Infallible, time::Duration};
-
-    use http::StatusCode;
-    use tokio::time::advance;
-
-    use super::*;
-
-    const SELECTORS: &str =
-        "resourceVersion=7&labelSelector=a+in+%28b%2C+c%29&fieldSelector=type%3Dopamp.dev%2Fenrollment-token";
-
-    #[tokio::test(start_paused = true)]
-    async fn only_a_successfully_opened_watch_resets_its_age() {
-        let ages = WatchAges::default();
-        let tokens = watcher::Config::default().fields("type=opamp.dev/enrollment-token").labels("a in (b, c)");
-        let _open = ages.open(WatchTarget::new("/api/v1/secrets", &tokens));
-        for (query, code, is_heard) in [
-            ("limit=500", 200, false),
-            (&*format!("{SELECTORS}&watch=true"), 503, false),
-            (&*format!("{SELECTORS}&unwatch=true"), 200, false),
-            ("resourceVersion=7&watch=true", 200, false),
-            ("fieldSelector=type%3Dopamp.dev%2Fother&watch=true", 200, false),
-            (&*format!("{SELECTORS}&watch=true"), 200, true),
-        ] {
-            advance(Duration::from_secs(9)).await;
-            let inner = tower::service_fn(|_| async move {
-                let mut response = Response::new(());
-                *response.status_mut() = StatusCode::from_u16(code).expect("a code");
-                Ok::<_, Infallible>(response)
-            });
-            let mut service = WatchAgeService { inner, ages: ages.clone() };
-            let request = Request::get(format!("/api/v1/secrets?{query}")).body(Body::empty()).expect("a request");
-            service.call(request).await.expect("a response");
-            assert_eq!(ages.max_ages()["secrets"].is_zero(), is_heard, "{query}, {code}");
-        }
+fn api_for<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(
+    client: Client,
+    part: Option<&str>,
+) -> Api<K> {
+    match part {
+        Some(namespace) => Api::namespaced(client, namespace),
+        None => Api::all(client),
     }
 }

@@ -81,7 +81,7 @@ impl Template {
 #[must_use]
 pub fn agent_value(uid: &InstanceUid, attributes: &Attributes) -> Value {
     let merged: BTreeMap<String, String> =
-        attributes.non_identifying.iter().chain(&attributes.identifying).map(|(k, v)| (k.clone(), v.clone())).collect();
+        attributes.non_identifying.to_map().into_iter().chain(attributes.identifying.to_map()).collect();
     Value::from(BTreeMap::from([("uid", Value::from(uid.to_string())), ("attributes", Value::from(merged))]))
 }
 
@@ -108,6 +108,8 @@ fn describe(error: &minijinja::Error, quoting: Quoting) -> TemplateError {
 
 #[cfg(test)]
 mod tests {
+    use opamp::reports::AttributeMap;
+
     use std::time::{Duration, Instant};
 
     use proptest::prelude::*;
@@ -117,8 +119,8 @@ mod tests {
 
     fn agent() -> Value {
         let attributes = Attributes {
-            identifying: BTreeMap::from([("service.name".into(), "otelcol".into())]),
-            non_identifying: BTreeMap::from([
+            identifying: AttributeMap::from_iter([("service.name".into(), "otelcol".into())]),
+            non_identifying: AttributeMap::from_iter([
                 ("service.name".into(), "hidden".into()),
                 ("host.name".into(), "web-1".into()),
             ]),

@@ -3,6 +3,7 @@
 mod admin;
 mod crd_check;
 mod listener_certificate;
+mod namespace_check;
 mod settings;
 mod task;
 
@@ -98,7 +99,7 @@ impl Operator {
         let (serving, fleet_watcher) = ServingParts::new(&settings, &mut registry, Arc::clone(&certificate));
         let server = (settings.server_limits()?, opamp_server::ListenerMetrics::register(&mut registry));
         let metrics = registry.sub_registry_with_prefix(PREFIX);
-        metrics.register_collector(Box::new(settings.watches.ages().clone()));
+        settings.register_metrics(metrics);
         let election_metrics = leases::LeaderElectionMetrics::register(metrics);
         let context = Arc::new(serving.controllers(&settings, metrics));
         let readiness = Readiness::default();
@@ -238,8 +239,7 @@ impl ServingParts {
         let catalog_metrics = fleets::fleet_watch::CatalogMetrics::register(metrics);
         let (fleet_watcher, catalog) =
             FleetWatcher::new(settings.watches.clone(), scope.clone(), settings.policy(), catalog_metrics);
-        let config_metrics = effective_configs::EffectiveConfigMetrics::register(metrics);
-        let effective_configs = effective_configs::Store::new(scope.clone(), writer.requests(), config_metrics);
+        let effective_configs = effective_configs::Store::new(scope.clone(), writer.requests());
         let publisher = Publisher::new(client.clone(), &settings.holder.replica);
         let authenticator =
             Authenticator::new(client.clone(), publisher, Arc::clone(&catalog), trust.clone(), certificates.clone());

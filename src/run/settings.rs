@@ -5,7 +5,9 @@ use std::{env, fs, time::Duration};
 use anyhow::{Context as _, anyhow, ensure};
 use kube::{Client, Config};
 use opamp_server::{CertificateHeader, Endpoint, ListenerTls, Proxies, ProxyProtocol, raise_descriptor_limit};
+use prometheus_client::{metrics::gauge::ConstGauge, registry::Registry};
 
+use super::namespace_check::forbidden_namespaces;
 use crate::{
     agent_status::{object_limit::ObjectLimits, render::Owner, writer::WriterLimits},
     bridge,
@@ -34,6 +36,8 @@ pub struct OperatorSettings {
     pub namespace: String,
     /// The namespaces that the operator serves.
     pub scope: Scope,
+    /// The number of namespaces in `--namespaces` that the operator may not read.
+    pub skipped_namespaces: usize,
     /// This replica and its incarnation.
     pub holder: HolderIdentity,
 }
@@ -65,9 +69,26 @@ impl OperatorSettings {
         );
         let client = client_without_retry(&config).context("cannot create a client for the API server")?;
         let watches = WatchClient::new(&config).context("cannot create a client for watches")?;
-        let scope = Scope::new(arguments.namespaces.clone(), &namespace);
+        let mut scope = Scope::new(arguments.namespaces.clone(), &namespace);
+        let forbidden = forbidden_namespaces(&client, &arguments.namespaces, &namespace).await;
+        if let Scope::Namespaces(served) = &mut scope {
+            for namespace in &forbidden {
+                tracing::error!(
+                    namespace,
+                    "skipping a namespace that the operator may not read; restore its Role and RoleBinding and restart the operator, or remove it from --namespaces"
+                );
+                served.remove(namespace);
+            }
+        }
         let holder = HolderIdentity { replica, incarnation: Incarnation::random() };
-        Ok(Self { arguments, client, watches, namespace, scope, holder })
+        Ok(Self { arguments, client, watches, namespace, scope, skipped_namespaces: forbidden.len(), holder })
+    }
+
+    /// Registers the metrics about the access to the API server.
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        let skipped = ConstGauge::new(self.skipped_namespaces as u64);
+        registry.register("skipped_namespaces", "Namespaces that the operator could not read at its start", skipped);
+        registry.register_collector(Box::new(self.watches.ages().clone()));
     }
 
     /// Returns the rules that apply to all fleets.

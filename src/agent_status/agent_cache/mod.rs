@@ -3,14 +3,11 @@
 //! One task updates the cache, and every other task only reads it. A reader never waits for the API server: it holds
 //! the lock only to look up or copy pointers.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
-    sync::Arc,
-};
+use std::{collections::HashMap, sync::Arc};
 
 use futures::StreamExt as _;
 use jiff::Timestamp;
-use kube::{Resource as _, runtime::watcher::Event};
+use kube::{Resource, runtime::watcher::Event};
 use opamp::InstanceUid;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{broadcast, watch};
@@ -19,7 +16,7 @@ use super::{
     agent_summary::{AgentSummary, Interner, ObservedAgent, instance_uid_from_name, summarise},
     deleted_revoked_agents::DeletedRevokedAgents,
 };
-use crate::kubernetes::{Scope, WatchClient, WatchNamespace, watch_config};
+use crate::kubernetes::{ObjectCache, ObjectCacheKey, Scope, WatchClient, WatchNamespace, watch_config};
 
 /// The number of changes that the channel keeps for slow receivers. A receiver that falls further behind gets a
 /// `Lagged` error and must read all agents again.
@@ -87,7 +84,7 @@ impl AgentCache {
     fn apply_event(&self, part: &WatchNamespace, event: Event<ObservedAgent>) {
         let (changes, synced) = {
             let mut state = self.shared.state.write();
-            (state.apply(part, event), state.unlisted.is_empty())
+            (state.apply(part, event), state.agents.is_complete())
         };
         self.shared.synced.send_if_modified(|was| std::mem::replace(was, synced) != synced);
         if changes.is_empty() {
@@ -112,7 +109,7 @@ impl AgentCache {
     /// Returns all objects, ordered by instance UID and namespace.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<AgentSummary>> {
-        self.shared.state.read().agents.values().map(Arc::clone).collect()
+        self.shared.state.read().agents.iter().map(|(_, summary)| Arc::clone(summary)).collect()
     }
 
     /// Returns the agents that were revoked when their objects were deleted, if that was a short time ago.
@@ -123,7 +120,7 @@ impl AgentCache {
     /// Returns the number of all objects.
     #[must_use]
     pub fn total(&self) -> usize {
-        self.shared.state.read().agents.len()
+        self.shared.state.read().agents.iter().len()
     }
 
     /// Returns the numbers of objects in one namespace.
@@ -159,83 +156,47 @@ impl AgentCache {
     }
 }
 
-type AgentCacheKey = (InstanceUid, Arc<str>);
+/// The instance UID and the namespace. In this order, the objects of one agent are adjacent.
+type AgentCacheKey = (InstanceUid, Box<str>);
+
+impl ObjectCacheKey for AgentCacheKey {
+    fn of_object(object: &impl Resource) -> Option<Self> {
+        Some((instance_uid_from_name(object.meta())?, object.meta().namespace.as_deref()?.into()))
+    }
+
+    fn namespace(&self) -> &str {
+        &self.1
+    }
+}
 
 /// The state of the cache. It takes watch events and returns changes.
-#[derive(Default)]
 struct CachedAgents {
-    agents: BTreeMap<AgentCacheKey, Arc<AgentSummary>>,
+    agents: ObjectCache<Arc<AgentSummary>, AgentCacheKey>,
     counts: HashMap<Arc<str>, AgentObjectCounts>,
     clients: HashMap<Arc<str>, AgentObjectCounts>,
-    /// For each watch, the objects in its current list so far.
-    listings: BTreeMap<WatchNamespace, HashSet<AgentCacheKey>>,
-    /// The watches whose first list is not complete.
-    unlisted: BTreeSet<WatchNamespace>,
     interner: Interner,
 }
 
 impl CachedAgents {
     fn new(scope: &Scope) -> Self {
-        Self { unlisted: scope.parts().into_iter().collect(), ..Self::default() }
+        let agents = ObjectCache::new(scope.parts());
+        Self { agents, counts: HashMap::new(), clients: HashMap::new(), interner: Interner::default() }
     }
 
     fn objects_of(&self, uid: InstanceUid) -> Vec<Arc<AgentSummary>> {
-        let objects = self.agents.range((uid, Arc::<str>::default())..).take_while(|((other, _), _)| *other == uid);
+        let objects = self.agents.iter_from((uid, Box::default())).take_while(|((other, _), _)| *other == uid);
         objects.map(|(_, summary)| Arc::clone(summary)).collect()
     }
 
     fn apply(&mut self, part: &WatchNamespace, event: Event<ObservedAgent>) -> Vec<AgentChange> {
-        let change = match event {
-            // This event can repeat before `InitDone`. The list then starts again.
-            Event::Init => {
-                self.listings.insert(part.clone(), HashSet::new());
-                None
-            }
-            Event::InitApply(agent) | Event::Apply(agent) => self.upsert(part, agent),
-            Event::InitDone => return self.finish_listing(part),
-            Event::Delete(agent) => instance_uid_from_name(agent.meta()).and_then(|uid| {
-                let namespace = self.interner.intern(agent.meta().namespace.as_deref().unwrap_or_default());
-                self.remove(&(uid, namespace))
-            }),
-        };
-        change.into_iter().collect()
-    }
-
-    /// Removes the objects that are missing from a complete list. They were deleted while the watch was interrupted,
-    /// and no other event reports that.
-    fn finish_listing(&mut self, part: &WatchNamespace) -> Vec<AgentChange> {
-        self.unlisted.remove(part);
-        let listed = self.listings.remove(part).unwrap_or_default();
-        let is_covered = |namespace: &str| part.as_ref().is_none_or(|part| part == namespace);
-        let missing = self.agents.keys().filter(|key| is_covered(&key.1) && !listed.contains(*key));
-        let missing: Vec<AgentCacheKey> = missing.cloned().collect();
-        let changes = missing.iter().filter_map(|key| self.remove(key)).collect();
-        self.interner.remove_unused();
-        changes
-    }
-
-    fn upsert(&mut self, part: &WatchNamespace, agent: ObservedAgent) -> Option<AgentChange> {
-        let summary = summarise(agent, &mut self.interner)?;
-        let key = (summary.uid, Arc::clone(&summary.namespace));
-        if let Some(listing) = self.listings.get_mut(part) {
-            listing.insert(key.clone());
-        }
-        if self.agents.get(&key).is_some_and(|cached| cached.resource_version == summary.resource_version) {
-            return None;
-        }
-        let after = Arc::new(summary);
-        let before = self.agents.insert(key, Arc::clone(&after));
-        if let Some(before) = &before {
-            self.count(before, -1);
-        }
-        self.count(&after, 1);
-        Some(AgentChange { uid: after.uid, before, after: Some(after) })
-    }
-
-    fn remove(&mut self, key: &AgentCacheKey) -> Option<AgentChange> {
-        let before = self.agents.remove(key)?;
-        self.count(&before, -1);
-        Some(AgentChange { uid: before.uid, before: Some(before), after: None })
+        let changes = self.agents.apply(part, event, |agent| summarise(agent, &mut self.interner).map(Arc::new));
+        let changes = changes.into_iter().map(|change| {
+            let (before, after) = (change.previous, self.agents.get(&change.key).cloned());
+            before.iter().for_each(|agent| self.count(agent, -1));
+            after.iter().for_each(|agent| self.count(agent, 1));
+            AgentChange { uid: change.key.0, before, after }
+        });
+        changes.collect()
     }
 
     /// Adds an object to the counts of its namespace and of its client, or subtracts it.

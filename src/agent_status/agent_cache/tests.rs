@@ -49,10 +49,10 @@ fn objects_missing_from_a_listing_are_removed() {
     agents.apply(&None, Event::InitApply(member(OTHER)));
     agents.apply(&None, Event::Init);
     agents.apply(&None, Event::InitApply(member(UID)));
-    assert_eq!(agents.agents.len(), 2, "nothing is gone before the list is complete");
-    assert!(!agents.unlisted.is_empty());
+    assert_eq!(agents.agents.iter().len(), 2, "nothing is gone before the list is complete");
+    assert!(!agents.agents.is_complete());
     let changes = agents.apply(&None, Event::InitDone);
-    assert!(agents.unlisted.is_empty());
+    assert!(agents.agents.is_complete());
     assert_eq!(changes.len(), 1);
     assert_eq!(changes[0].before.as_ref().map(|before| before.uid), Some(uid(OTHER)));
     assert!(changes[0].after.is_none());
@@ -69,7 +69,7 @@ fn new_listing_removes_objects_only_in_its_own_namespace() {
     assert_eq!(agents.objects_of(uid(UID)).len(), 2, "one agent with an object in each");
     agents.apply(&telemetry, Event::Init);
     agents.apply(&telemetry, Event::InitDone);
-    assert!(!agents.unlisted.is_empty(), "the other namespace has not been listed");
+    assert!(!agents.agents.is_complete(), "the other namespace has not been listed");
     let left: Vec<_> = agents.objects_of(uid(UID)).iter().map(|summary| summary.namespace.to_string()).collect();
     assert_eq!(left, ["opamp-system"]);
 }
@@ -138,7 +138,8 @@ fn agent_summary_stays_below_memory_limit() {
     };
     let status = json!({
         "fleet": "edge",
-        "connection": {"replica": "opamp-1", "incarnation": "ab12", "epoch": 4, "since": "2026-11-29T12:30:00Z",
+        "connection": {"transport": "WebSocket", "method": "Anonymous", "remoteAddress": "10.0.0.9:1",
+            "replica": "opamp-1", "incarnation": "ab12", "epoch": 4, "since": "2026-11-29T12:30:00Z",
             "identity": format!("certificate:telemetry/edge/{UID}")},
         "certificate": {"serial": "ab".repeat(16), "notAfter": "2026-12-06T12:00:00Z",
             "inUseSince": "2026-11-29T12:30:00Z"},
@@ -149,12 +150,7 @@ fn agent_summary_stays_below_memory_limit() {
     });
     let summary = summarise(observed(UID, "telemetry", &status), &mut Interner::default()).expect("a summary");
     let settings = summary.connection_settings.as_deref().expect("settings");
-    let boxed = [
-        summary.offered.as_deref(),
-        summary.last_reported.as_deref(),
-        summary.failed.as_deref(),
-        settings.last_reported.as_deref(),
-    ];
+    let boxed = [summary.last_reported.as_deref(), summary.failed.as_deref(), settings.last_reported.as_deref()];
     // The object's UID has 36 bytes, its resourceVersion 10.
     let heap =
         boxed.into_iter().flatten().map(|bytes| bytes.len() + ALLOCATION).sum::<usize>() + 36 + 10 + 2 * ALLOCATION;
@@ -164,8 +160,9 @@ fn agent_summary_stays_below_memory_limit() {
         + certificate.serial.len()
         + 2 * size_of::<usize>() // reference counts of the identity
         + 3 * ALLOCATION;
-    let key_and_node = 2 * (size_of::<AgentCacheKey>() + size_of::<Arc<AgentSummary>>()); // B-tree nodes are half empty at worst
+    // B-tree nodes are half empty at worst. The cache has its own copy of the namespace and the version.
+    let key_and_node = 2 * (size_of::<AgentCacheKey>() + size_of::<(Box<str>, Arc<AgentSummary>)>()) + 4 * ALLOCATION;
     let credentials = credentials + size_of_val(settings) + ALLOCATION;
     let total = size_of::<AgentSummary>() + ALLOCATION + ALLOCATION + heap + credentials + key_and_node;
-    assert!(total <= 1_275, "{total} bytes");
+    assert!(total < 1_300, "{total} bytes");
 }

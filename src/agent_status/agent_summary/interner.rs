@@ -25,13 +25,8 @@ impl Interner {
         shared
     }
 
-    /// Returns an identity. Does not store identities of certificates, because each belongs to only one agent.
-    pub(super) fn intern_unless_unique(&mut self, identity: &str) -> Arc<str> {
-        if identity.starts_with("certificate:") { identity.into() } else { self.intern(identity) }
-    }
-
     /// Removes strings that are no longer in use, such as old incarnations.
-    pub(in crate::agent_status) fn remove_unused(&mut self) {
+    fn remove_unused(&mut self) {
         self.texts.retain(|text| Arc::strong_count(text) > 1);
     }
 }

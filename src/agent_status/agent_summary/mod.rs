@@ -5,22 +5,21 @@ mod interner;
 use std::{net::SocketAddr, sync::Arc};
 
 use jiff::Timestamp;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use kube::Resource;
 use opamp::{InstanceUid, offers::ConnectionSettingsHash, text::shorten};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-
-use crate::api::identity::Identity;
+use serde_json::Value;
 
 pub(super) use self::interner::Interner;
 use super::encoding::parse_hex;
 use crate::api::{
     agent::{
-        Access, Agent, AgentConnectionSettings, AgentRemoteConfig, AgentStatus, AgentTransport, AssignedRevision,
-        AttributesStatus, CertificateStatus, REVOCATION_FINALIZER, Reoffer, SecretName,
+        Access, Agent, AgentConnectionSettings, AgentStatus, AgentTransport, AssignedRevision, AttributesStatus,
+        CertificateStatus, ConnectionStatus, REVOCATION_FINALIZER, Reoffer,
     },
     condition::{ConditionStatus, ConditionType, find},
+    identity::Identity,
 };
 
 /// The maximum length in bytes of a stored error message. It is enough for the samples in a fleet's status, of which
@@ -73,8 +72,6 @@ pub struct AgentSummary {
     pub failure: Option<Box<ConfigFailure>>,
     /// Whether the agent accepts remote configuration (capability `AcceptsRemoteConfig`).
     pub accepts_remote_config: bool,
-    /// The hash of the offered configuration.
-    pub offered: Option<Box<[u8]>>,
     /// The configuration hash in the agent's last report.
     pub last_reported: Option<Box<[u8]>>,
     /// The hash of the failed configuration. The operator does not offer it again by itself.
@@ -160,8 +157,8 @@ pub struct ConnectionSummary {
     pub epoch: i64,
     /// When the session began.
     pub since: Timestamp,
-    /// The transport of the session, if known.
-    pub transport: Option<AgentTransport>,
+    /// The transport of the session.
+    pub transport: AgentTransport,
 }
 
 /// A condition without its message.
@@ -212,73 +209,45 @@ impl AgentSummary {
     }
 }
 
-/// The object as the watch reads it. It contains only the fields that the summary needs, and accepts values that a
-/// newer version may write.
+/// The object as the watch reads it. One unreadable object would stop the watch, so every enum must accept the values
+/// of a newer version: `spec.access` here, and those of the status with `#[serde(other)]`.
 #[derive(Clone, Debug, Deserialize, Resource, Serialize)]
 #[resource(inherit = "Agent")]
 pub(super) struct ObservedAgent {
     pub(super) metadata: ObjectMeta,
     spec: ObservedSpec,
-    status: Option<ObservedStatus>,
+    #[serde(default)]
+    status: AgentStatus,
 }
 
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 struct ObservedSpec {
     #[serde(default)]
     access: Value,
     reoffer: Option<Reoffer>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ObservedStatus {
-    fleet: Option<String>,
-    last_fleet: Option<String>,
-    connection: Option<ObservedConnection>,
-    revision: Option<AssignedRevision>,
-    attributes: AttributesStatus,
-    capabilities: Vec<String>,
-    remote_config: Option<AgentRemoteConfig>,
-    effective_config: Option<ObservedEffectiveConfig>,
-    connection_settings: Option<AgentConnectionSettings>,
-    certificate: Option<CertificateStatus>,
-    reoffer: Option<Reoffer>,
-    conditions: Vec<Condition>,
+fn client_key(connection: &ConnectionStatus) -> Option<String> {
+    let address: SocketAddr = connection.remote_address.parse().ok()?;
+    Some(Identity::parse(&connection.identity)?.client_key(address.ip()))
 }
 
-#[derive(Clone, Debug, Deserialize, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ObservedConnection {
-    replica: String,
-    incarnation: String,
-    epoch: i64,
-    since: Time,
-    identity: Option<String>,
-    remote_address: Option<String>,
-    #[serde(default)]
-    transport: Value,
-}
-
-#[derive(Clone, Debug, Deserialize, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ObservedEffectiveConfig {
-    secret_ref: Option<SecretName>,
-}
-
-impl ObservedConnection {
-    fn client_key(&self) -> Option<String> {
-        let address: SocketAddr = self.remote_address.as_deref()?.parse().ok()?;
-        Some(Identity::parse(self.identity.as_deref()?)?.client_key(address.ip()))
-    }
-
-    fn summarise(&self, interner: &mut Interner) -> ConnectionSummary {
-        ConnectionSummary {
-            replica: interner.intern(&self.replica),
-            incarnation: interner.intern(&self.incarnation),
-            epoch: self.epoch,
-            since: self.since.0,
-            transport: AgentTransport::deserialize(&self.transport).ok(),
+impl ConnectionSummary {
+    fn new(connection: &ConnectionStatus, interner: &mut Interner) -> Self {
+        let (replica, incarnation) = (interner.intern(&connection.replica), interner.intern(&connection.incarnation));
+        Self {
+            replica,
+            incarnation,
+            epoch: connection.epoch,
+            since: connection.since.0,
+            transport: connection.transport,
         }
+    }
+}
+
+impl RevisionSummary {
+    fn new(AssignedRevision { hash, fleet_uid, epoch }: AssignedRevision, interner: &mut Interner) -> Self {
+        Self { hash: interner.intern(&hash), fleet_uid: interner.intern(&fleet_uid), epoch }
     }
 }
 
@@ -306,21 +275,18 @@ impl From<CertificateStatus> for CertificateSummary {
 /// Returns the summary of an object. `None` if its name is not an instance UID; only a user can create such an object.
 pub(super) fn summarise(agent: ObservedAgent, interner: &mut Interner) -> Option<AgentSummary> {
     let ObservedAgent { metadata, spec, status } = agent;
-    let uid = instance_uid_from_name(&metadata)?;
-    let status = status.unwrap_or_default();
-    let connection = status.connection.as_ref();
-    let remote_config = status.remote_config.unwrap_or_default();
+    let (connection, remote_config) = (status.connection.as_ref(), status.remote_config.unwrap_or_default());
     let has_capability = |name: &str| status.capabilities.iter().any(|capability| capability == name);
     let mut condition = |kind| summarise_condition(&status.conditions, kind, interner);
     Some(AgentSummary {
-        uid,
+        uid: instance_uid_from_name(&metadata)?,
         matched: condition(ConditionType::Matched),
         connected: condition(ConditionType::Connected),
         healthy: condition(ConditionType::Healthy),
         config_applied: condition(ConditionType::ConfigApplied),
         acceptance: acceptance(&status.conditions),
         accepted_since: find(&status.conditions, ConditionType::Accepted).map(|found| found.last_transition_time.0),
-        failure: failure(&status.conditions, status.attributes),
+        failure: failure(&status.conditions, status.attributes.unwrap_or_default()),
         accepts_remote_config: has_capability("AcceptsRemoteConfig"),
         accepts_connection_settings: has_capability("AcceptsOpAMPConnectionSettings"),
         namespace: interner.intern(metadata.namespace.as_deref().unwrap_or_default()),
@@ -334,21 +300,15 @@ pub(super) fn summarise(agent: ObservedAgent, interner: &mut Interner) -> Option
         access: (!spec.access.is_null()).then(|| Access::deserialize(&spec.access).unwrap_or(Access::Denied)),
         fleet: status.fleet.map(|name| interner.intern(&name)),
         last_fleet: status.last_fleet.map(|name| interner.intern(&name)),
-        identity: connection.and_then(|it| it.identity.as_deref()).map(|it| interner.intern_unless_unique(it)),
-        client_key: connection.and_then(ObservedConnection::client_key).map(|key| interner.intern(&key)),
-        connection: connection.map(|connection| connection.summarise(interner)),
+        identity: connection.map(|connection| interner.intern(&connection.identity)),
+        client_key: connection.and_then(client_key).map(|key| interner.intern(&key)),
+        connection: connection.map(|connection| ConnectionSummary::new(connection, interner)),
         certificate: status.certificate.map(|certificate| Box::new(certificate.into())),
         connection_settings: status.connection_settings.map(|settings| Box::new(settings.into())),
-        offered: remote_config.offered.as_deref().and_then(parse_hex),
         last_reported: remote_config.last_reported.as_deref().and_then(parse_hex),
         failed: remote_config.failed.and_then(|failed| parse_hex(&failed.hash)),
-        revision: status.revision.map(|revision| RevisionSummary {
-            hash: interner.intern(&revision.hash),
-            fleet_uid: interner.intern(&revision.fleet_uid),
-            epoch: revision.epoch,
-        }),
-        effective_config: (status.effective_config.and_then(|config| config.secret_ref))
-            .map(|secret| interner.intern(&secret.name)),
+        revision: status.revision.map(|revision| RevisionSummary::new(revision, interner)),
+        effective_config: status.effective_config.and_then(|config| Some(interner.intern(&config.secret_ref?.name))),
         reoffer_requested: spec.reoffer.map(|request| request.requested_at.0),
         reoffer_granted: status.reoffer.map(|request| request.requested_at.0),
     })
@@ -357,9 +317,9 @@ pub(super) fn summarise(agent: ObservedAgent, interner: &mut Interner) -> Option
 /// Returns the summary of an object with this status. Fields that do not come from the status stay empty.
 #[must_use]
 pub fn summarise_status(uid: InstanceUid, namespace: &str, status: &AgentStatus) -> Option<AgentSummary> {
-    let metadata = json!({"name": uid.to_string(), "namespace": namespace});
-    let object = json!({"metadata": metadata, "spec": {}, "status": status});
-    summarise(serde_json::from_value(object).ok()?, &mut Interner::default())
+    let metadata = ObjectMeta { name: Some(uid.to_string()), namespace: Some(namespace.into()), ..Default::default() };
+    let agent = ObservedAgent { metadata, spec: ObservedSpec::default(), status: status.clone() };
+    summarise(agent, &mut Interner::default())
 }
 
 /// Returns the instance UID in the object's name. `None` if the name is not in canonical form, so that each agent has

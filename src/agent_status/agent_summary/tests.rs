@@ -33,6 +33,7 @@ fn agent_summary_contains_all_required_status_fields() {
         "observedGeneration": 2,
         "fleet": "edge",
         "connection": {"transport": "Carrier pigeon", "replica": "opamp-1", "incarnation": "ab12", "epoch": 4,
+            "method": "Anonymous", "remoteAddress": "10.0.0.9:1",
             "since": "2026-11-29T12:30:00Z", "identity": "token:telemetry/edge"},
         "certificate": {"serial": "0a1b", "notAfter": "2026-12-06T12:00:00Z", "inUseSince": "2026-11-29T12:31:00Z"},
         "revision": {"hash": "3f9a1c2b07", "fleetUID": "fleet-uid", "epoch": 9},
@@ -40,7 +41,7 @@ fn agent_summary_contains_all_required_status_fields() {
         "capabilities": ["ReportsStatus", "AcceptsRemoteConfig", "Bit40"],
         "remoteConfig": {"offered": "aa01", "lastReported": "aa02", "status": "Failed",
             "failed": {"hash": "aa03", "at": "2026-11-29T12:35:00Z"}},
-        "effectiveConfig": {"hash": "aa04", "size": 5, "secretRef": {"name": "opamp-effective-1"}},
+        "effectiveConfig": {"hash": "aa04", "size": 5, "notStored": "New", "secretRef": {"name": "opamp-effective-1"}},
         "reoffer": {"requestedAt": "2026-11-29T13:00:00Z"},
         "conditions": [
             {"type": "Connected", "status": "False", "reason": "ConnectionClosed", "message": "",
@@ -61,7 +62,6 @@ fn agent_summary_contains_all_required_status_fields() {
     assert!(summary.is_pending());
     assert_eq!(summary.connected.map(|connected| connected.since), Some(time("2026-11-29T12:40:00Z")));
     assert!(summary.accepts_remote_config);
-    assert_eq!(summary.offered.as_deref(), Some(&[0xaa, 1][..]));
     assert_eq!(summary.last_reported.as_deref(), Some(&[0xaa, 2][..]));
     assert_eq!(summary.failed.as_deref(), Some(&[0xaa, 3][..]));
     assert_eq!(summary.effective_config.as_deref(), Some("opamp-effective-1"));
@@ -74,7 +74,7 @@ fn agent_summary_contains_all_required_status_fields() {
     let certificate = summary.certificate.expect("a certificate");
     assert_eq!((&*certificate.serial, certificate.not_after), ("0a1b", time("2026-12-06T12:00:00Z")));
     assert!(certificate.is_exclusive(time("2026-12-06T11:59:59Z")));
-    assert!(!certificate.is_exclusive(time("2026-12-06T12:00:00Z")), "it has ended");
+    assert!(!certificate.is_exclusive(time("2026-12-06T12:00:00Z")), "it has expired");
 }
 
 #[test]

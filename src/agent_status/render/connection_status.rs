@@ -25,7 +25,7 @@ pub(super) fn connection_settings(
 ) -> Option<AgentConnectionSettings> {
     let previous = previous.connection_settings.clone().unwrap_or_default();
     let report = record.connection_settings.as_deref();
-    let status = AgentConnectionSettings {
+    let mut status = AgentConnectionSettings {
         offered: offered(view, record, previous.offered),
         last_reported: report.filter(|report| !report.hash.is_empty()).map(|report| encoding::hex(&report.hash)),
         status: report.map(|report| encoding::format_state(report.state)),
@@ -37,6 +37,9 @@ pub(super) fn connection_settings(
             ConnectionSettingsView::Nothing | ConnectionSettingsView::Offered(_) => String::new(),
         },
     };
+    if report.is_none() && record.capabilities.has(Capability::ReportsConnectionSettingsStatus) {
+        (status.last_reported, status.status, status.error) = (previous.last_reported, previous.status, previous.error);
+    }
     (status != AgentConnectionSettings::default()).then_some(status)
 }
 
@@ -59,14 +62,7 @@ fn offered(view: &AgentView, record: &AgentRecord, previous: Option<String>) -> 
 /// valid. A newer certificate replaces it only when it is seen in use, so that the status never loses the one in use.
 pub(super) fn certificate(view: &AgentView, previous: &AgentStatus, now: Timestamp) -> Option<CertificateStatus> {
     let previous = previous.certificate.as_ref();
-    let issued = match &view.issued_certificate {
-        IssuedCertificateView::Valid(issued) => Some(issued),
-        IssuedCertificateView::NotIssued
-        | IssuedCertificateView::Pending
-        | IssuedCertificateView::AwaitingSigner(_)
-        | IssuedCertificateView::Refused(_)
-        | IssuedCertificateView::Expired(_) => None,
-    };
+    let issued = if let IssuedCertificateView::Valid(issued) = &view.issued_certificate { Some(issued) } else { None };
     let secret_of = |serial: &str| {
         let issued = issued.filter(|issued| issued.serial == serial);
         issued.map(|issued| SecretName { name: issued.secret.clone() })

@@ -9,7 +9,8 @@ mod connection_status;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use opamp::{
-    reports::{AgentRecord, FailedOffer, Health, OfferReport, OfferState},
+    messages::AgentCapabilities as Capability,
+    reports::{AgentRecord, Attributes, FailedOffer, Health, OfferReport, OfferState},
     text::shorten,
 };
 
@@ -17,7 +18,7 @@ use self::connection_status::{certificate, connection_settings};
 use super::{
     agent_view::{AgentView, EffectiveConfigTextView, EffectiveConfigView, FleetOfferView, FleetView, LivenessView},
     conditions::desired_conditions,
-    from_status::complete_record,
+    from_status,
 };
 use crate::{
     agent_status::encoding,
@@ -62,24 +63,33 @@ pub struct Owner {
     pub incarnation: String,
 }
 
-/// Returns the status of an agent.
+/// Returns the status of an agent. If the agent can report a part but has not reported it to this process yet, the part
+/// keeps its previous value. So a restarted operator does not clear values that the agent will soon report again.
 #[must_use]
 pub fn render(view: &AgentView, previous: &AgentStatus, stamp: Stamp<'_>) -> AgentStatus {
-    let record = complete_record(&view.record, previous);
+    let reports = |capability| view.record.capabilities.has(capability);
+    let mut record = view.record.clone();
+    if record.remote_config.is_none() && reports(Capability::ReportsRemoteConfig) {
+        // `ConfigApplied` compares this report with the current offer.
+        record.remote_config = from_status::remote_config(previous);
+    }
     AgentStatus {
         observed_generation: stamp.generation,
         fleet: view.fleet().map(|fleet| fleet.name.clone()),
         last_fleet: if view.fleet().is_some() { None } else { previous.fleet_or_last() },
         connection: Some(connection(view, stamp)),
         revision: view.fleet().and_then(revision).or_else(|| previous.revision.clone()),
-        attributes: attributes(&record),
+        attributes: record.description.as_ref().map(attributes).or_else(|| previous.attributes.clone()),
         capabilities: record.capabilities.names(),
-        health: record.health.as_ref().map(health),
+        health: (record.health.as_ref().map(health))
+            .or_else(|| previous.health.clone().filter(|_| reports(Capability::ReportsHealth))),
         remote_config: remote_config(view, &record, previous),
         effective_config: effective_config(view, &record, previous),
         connection_settings: connection_settings(view, &record, previous),
         certificate: certificate(view, previous, stamp.now),
-        available_components: available_components(&record),
+        available_components: available_components(&record).or_else(|| {
+            previous.available_components.clone().filter(|_| reports(Capability::ReportsAvailableComponents))
+        }),
         custom_capabilities: custom_capabilities(view, previous),
         // The view comes from the cache, which may be older than the status.
         reoffer: (view.reoffer_granted.max(previous.reoffer.as_ref().map(|last| last.requested_at.0)))
@@ -112,11 +122,8 @@ fn revision(fleet: &FleetView) -> Option<AssignedRevision> {
     }
 }
 
-fn attributes(record: &AgentRecord) -> Option<AttributesStatus> {
-    record.description.as_ref().map(|description| AttributesStatus {
-        identifying: description.identifying.clone(),
-        non_identifying: description.non_identifying.clone(),
-    })
+pub(super) fn attributes(Attributes { identifying, non_identifying }: &Attributes) -> AttributesStatus {
+    AttributesStatus { identifying: identifying.to_map(), non_identifying: non_identifying.to_map() }
 }
 
 fn health(health: &Health) -> HealthStatus {
@@ -178,9 +185,11 @@ fn failed_offer(
 }
 
 fn effective_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus) -> Option<EffectiveConfigStatus> {
-    let reported = record.effective_config.as_ref()?;
-    let hash = encoding::hex(&reported.hash);
-    let mut status = EffectiveConfigStatus { hash, size: count(reported.size), secret_ref: None, not_stored: None };
+    let kept =
+        previous.effective_config.as_ref().filter(|_| record.capabilities.has(Capability::ReportsEffectiveConfig));
+    let reported = record.effective_config.as_ref().map(|config| (encoding::hex(&config.hash), count(config.size)));
+    let (hash, size) = reported.or_else(|| kept.map(|config| (config.hash.clone(), config.size)))?;
+    let mut status = EffectiveConfigStatus { hash, size, secret_ref: None, not_stored: None };
     match &view.effective_config {
         EffectiveConfigView::None => return None,
         EffectiveConfigView::Hash => {}
@@ -206,8 +215,8 @@ fn available_components(record: &AgentRecord) -> Option<AvailableComponentsStatu
 }
 
 fn conditions(view: &AgentView, record: &AgentRecord, previous: &AgentStatus, stamp: Stamp<'_>) -> Vec<Condition> {
-    let mut conditions =
-        merge(&previous.conditions, desired_conditions(view, record), Some(stamp.generation), stamp.now);
+    let desired = desired_conditions(view, record, &previous.conditions);
+    let mut conditions = merge(&previous.conditions, desired, Some(stamp.generation), stamp.now);
     // The agent may have disconnected long before this write, and the retention period starts at this time.
     if let LivenessView::Disconnected { since, .. } = view.connection.liveness {
         let connected = conditions.iter_mut().find(|condition| condition.type_ == ConditionType::Connected.as_str());

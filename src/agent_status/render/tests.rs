@@ -1,9 +1,8 @@
 use jiff::ToSpan as _;
 use opamp::{
     capabilities::CapabilitySet,
-    messages::AgentCapabilities as Capability,
     offers::ConnectionSettingsHash,
-    reports::{Attributes, ComponentsSummary, EffectiveConfigSummary, OfferReport, OfferState, UnhealthyComponent},
+    reports::{ComponentsSummary, EffectiveConfigSummary, OfferReport, OfferState, UnhealthyComponent},
 };
 
 use super::{

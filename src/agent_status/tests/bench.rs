@@ -23,7 +23,6 @@ use crate::{
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum ViewsCall {
     Remembered(Box<AgentStatus>),
-    Written { claim_number: u64, epoch: i64 },
     Superseded { claim_number: u64, by: String },
     Finished { claim_number: u64 },
 }
@@ -41,11 +40,6 @@ impl AgentViews for Views {
 
     fn existing_status_found(&self, _: &InstanceUid, _: &str, status: &AgentStatus) {
         self.calls.lock().push(ViewsCall::Remembered(Box::new(status.clone())));
-    }
-
-    fn status_written(&self, _: &InstanceUid, claim_number: u64, status: &AgentStatus) {
-        let epoch = status.connection.as_ref().map_or(0, |connection| connection.epoch);
-        self.calls.lock().push(ViewsCall::Written { claim_number, epoch });
     }
 
     fn superseded(&self, _: &InstanceUid, claim_number: u64, by: &AgentStatus) {

@@ -28,7 +28,7 @@ async fn existing_object_is_read_once_and_claimed_in_the_first_patch() {
     let told = bench.calls();
     let ViewsCall::Remembered(status) = &told[0] else { panic!("{told:?}") };
     assert_eq!(status.attributes.as_ref().expect("attributes").identifying["service.name"], "from-the-status");
-    assert_eq!(told[1..], [ViewsCall::Written { claim_number: 1, epoch: 5 }]);
+    assert_eq!(told.len(), 1);
     bench.change(agent(1), |view| view.record.health = Some(Health::default()));
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status"]);
@@ -126,10 +126,7 @@ async fn disconnection_is_written_and_releases_status_ownership() {
     bench.disconnect(agent(1));
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status"]);
-    assert_eq!(
-        bench.calls(),
-        [ViewsCall::Written { claim_number: 1, epoch: 1 }, ViewsCall::Finished { claim_number: 1 }]
-    );
+    assert_eq!(bench.calls(), [ViewsCall::Finished { claim_number: 1 }]);
     bench.sync_cache();
     bench.change(agent(1), |view| view.claim_number = 2);
     bench.wait_until_written().await;

@@ -26,7 +26,7 @@ async fn new_agent_object_is_created_with_labels_and_then_claimed() {
     assert_eq!(object["metadata"]["labels"]["opamp.dev/service-version"], "0.140.0");
     assert_eq!(object["spec"], json!({}));
     assert_eq!(bench.epoch("telemetry", agent(1)), 1);
-    assert_eq!(bench.calls(), [ViewsCall::Written { claim_number: 1, epoch: 1 }]);
+    assert_eq!(bench.calls(), []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -38,8 +38,10 @@ async fn changed_labels_are_written_in_a_separate_patch() {
     bench.server.requests();
     bench.change(agent(1), |view| {
         let description = view.record.description.as_mut().expect("described");
-        description.identifying.insert("service.version".into(), "0.141.0".into());
-        description.non_identifying.remove("os.type");
+        let version = [("service.version".into(), "0.141.0".into())];
+        description.identifying = description.identifying.to_map().into_iter().chain(version).collect();
+        let others = description.non_identifying.to_map().into_iter();
+        description.non_identifying = others.filter(|(key, _)| key != "os.type").collect();
     });
     bench.wait_until_written().await;
     assert_eq!(

@@ -134,7 +134,7 @@ impl AgentState {
     pub(super) fn suspend_offers(&mut self, owner: &Owner, now: Now) {
         let Some(object) = self.object.as_deref().filter(|object| object.is_connected()) else { return };
         let elsewhere = object.connection.as_ref().filter(|connection| *connection.replica != *owner.replica);
-        let patience = elsewhere.and_then(|connection| connection.transport).map(|transport| match transport {
+        let patience = elsewhere.map(|connection| match connection.transport {
             AgentTransport::WebSocket => PONG_REPORT_TIMEOUT,
             AgentTransport::Http => POLL_REPORT_TIMEOUT,
         });

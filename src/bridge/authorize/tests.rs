@@ -68,8 +68,8 @@ impl Object {
     }
 
     fn spoken_for_by(mut self, identity: &str) -> Self {
-        self.0["status"]["connection"] =
-            json!({"replica": "replica-0", "incarnation": "1", "epoch": 3, "since": MADE, "identity": identity});
+        self.0["status"]["connection"] = json!({"transport": "WebSocket", "method": "Anonymous", "remoteAddress": "10.0.0.9:1",
+                "replica": "replica-0", "incarnation": "1", "epoch": 3, "since": MADE, "identity": identity});
         self
     }
 

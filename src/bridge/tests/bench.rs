@@ -45,7 +45,7 @@ use crate::{
         Bridge, BridgeDependencies, BridgeSettings, CredentialVerifier, SessionMetrics, SubmitCertificateRequest,
     },
     certificates::certificate_cache::CertificateCache,
-    effective_configs::{self, Store},
+    effective_configs::Store,
     fleets::{AnonymousNamespaces, CatalogHandle, FleetEntry, Policy},
     kubernetes::Scope,
     revisions::revision::SecretContent,
@@ -106,7 +106,7 @@ impl Replica {
             http_silence: Duration::from_secs(300),
         };
         let credentials = Arc::new(FakeCredentials::default());
-        let texts = Store::new(Scope::All, writer.requests(), effective_configs::EffectiveConfigMetrics::default());
+        let texts = Store::new(Scope::All, writer.requests());
         let certificates = CertificateCache::new(&Scope::All);
         let (requests, listener) = (Arc::new(FakeSubmitter::of(&certificates)), Arc::default());
         let dependencies = BridgeDependencies {

@@ -31,7 +31,7 @@ use crate::{
     authentication::principal::Principal,
     bridge::{Bridge, BridgeDependencies, BridgeSettings, SessionMetrics},
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
-    effective_configs::{self, EffectiveConfigStorageResult, Store, StoreObserver as _},
+    effective_configs::{EffectiveConfigStorageResult, Store, StoreObserver as _},
     fleets::{AnonymousNamespaces, CatalogHandle, FleetEntry, Policy, fleet::Offering},
     kubernetes::{ObjectKey, Scope},
     revisions::revision::SecretContent,
@@ -57,7 +57,7 @@ impl Bench {
         let owner = Owner { replica: "replica-0".into(), incarnation: "1111111111".into() };
         let writer =
             StatusWriter::new(owner.clone(), "opamp-system", WriterLimits::default(), WriterMetrics::default());
-        let texts = Store::new(Scope::All, writer.requests(), effective_configs::EffectiveConfigMetrics::default());
+        let texts = Store::new(Scope::All, writer.requests());
         let settings = BridgeSettings {
             own_namespace: "opamp-system".into(),
             owner,

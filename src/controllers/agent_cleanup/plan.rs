@@ -230,7 +230,8 @@ mod tests {
             "spec": {},
             "status": {
                 "fleet": "edge",
-                "connection": {"replica": "replica-0", "incarnation": "1111111111", "epoch": epoch, "since": SINCE},
+                "connection": {"transport": "WebSocket", "method": "Anonymous", "remoteAddress": "10.0.0.9:1",
+                "identity": "anonymous", "replica": "replica-0", "incarnation": "1111111111", "epoch": epoch, "since": SINCE},
                 "conditions": [{"type": "Connected", "status": connected, "reason": "Any", "message": "",
                     "lastTransitionTime": SINCE}],
             },

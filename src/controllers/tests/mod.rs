@@ -19,7 +19,7 @@ use self::api_server::{ResourceServer, client};
 use super::{Context, certificate_context::CertificateContext, reconcile_resources};
 use crate::{
     agent_status::agent_cache::AgentCache,
-    effective_configs::{EffectiveConfigMetrics, Store},
+    effective_configs::Store,
     fleets::{CatalogHandle, FleetWatcher, Policy, fleet_watch::CatalogMetrics},
     kubernetes::{ApiRequests, RateLimits, Scope, events::Publisher},
     revisions::revision::SecretContent,
@@ -99,7 +99,7 @@ fn context(client: Client, catalog: Arc<CatalogHandle>) -> Context {
         policy: policy(),
         agents: AgentCache::new(&scope()),
         catalog,
-        effective_configs: Store::new(Scope::All, requests.clone(), EffectiveConfigMetrics::default()),
+        effective_configs: Store::new(Scope::All, requests.clone()),
         metrics: super::ControllerMetrics::default(),
         certificates: CertificateContext::empty(client),
         max_agents: 10_000,

@@ -59,6 +59,7 @@ impl Bench {
     }
 
     fn put(&mut self, number: usize, by: usize) -> SubmitResult {
+        self.queue.cancel(agent(by));
         self.queue.submit(draft(number), agent(by), self.now)
     }
 
@@ -139,7 +140,7 @@ fn only_the_latest_effective_config_of_an_agent_is_written() {
     assert_eq!(bench.put(1, 1), waits(1));
     assert_eq!(bench.put(2, 1), waits(2));
     assert_eq!(bench.write(WriteResult::Done), [(1, 2, None)]);
-    assert_eq!(bench.next_due(), None, "nobody runs the former");
+    assert_eq!(bench.next_due(), None, "no agent runs the previous text");
     assert_eq!(bench.put(3, 1), waits(3));
     bench.queue.cancel(agent(1));
     assert_eq!(bench.next_due(), None);
@@ -150,7 +151,7 @@ fn fleet_stores_at_most_100_effective_config_secrets() {
     let mut bench = Bench::with(0..99);
     assert_eq!(bench.put(99, 99), waits(99), "one that waits counts");
     assert_eq!(bench.put(100, 100), TOO_MANY);
-    assert_eq!(bench.put(5, 101), kept(5), "one that is there is no further one");
+    assert_eq!(bench.put(5, 101), kept(5), "a stored text needs no space");
     assert_eq!(bench.write(WriteResult::Done), [(99, 99, None)]);
     assert_eq!(bench.put(100, 100), TOO_MANY);
     assert_eq!(bench.put(101, 102), TOO_MANY);

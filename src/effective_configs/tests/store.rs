@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    super::{EffectiveConfigMetrics, EffectiveConfigStorageResult, Store, StoreObserver, SubmitResult},
+    super::{EffectiveConfigStorageResult, Store, StoreObserver, SubmitResult},
     PREFIX, agent,
     api_server::ApiServer,
     draft, fleet, text,
@@ -41,7 +41,7 @@ struct Bench {
 
 impl Bench {
     fn start(server: ApiServer, limits: RateLimits) -> Self {
-        let store = Store::new(Scope::All, ApiRequests::new(limits), EffectiveConfigMetrics::default());
+        let store = Store::new(Scope::All, ApiRequests::new(limits));
         let told = Arc::new(Told::default());
         let observer = Arc::clone(&told) as Arc<dyn StoreObserver>;
         tokio::spawn(store.clone().run(server.client(), server.client().into(), observer));

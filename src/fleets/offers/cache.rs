@@ -33,8 +33,8 @@ pub(super) struct OfferInputs {
 pub(super) fn hash_agent(uid: &InstanceUid, attributes: &Attributes) -> [u8; 32] {
     let mut digest = Sha256::new_with_prefix(uid.as_bytes());
     for map in [&attributes.identifying, &attributes.non_identifying] {
-        digest.update(map.len().to_be_bytes());
-        for text in map.iter().flat_map(|(key, value)| [key, value]) {
+        digest.update(map.pairs().len().to_be_bytes());
+        for text in map.pairs().flat_map(|(key, value)| [key, value]) {
             digest.update(text.len().to_be_bytes());
             digest.update(text);
         }

@@ -209,6 +209,8 @@ fn encode(
 
 #[cfg(test)]
 mod tests {
+    use opamp::reports::AttributeMap;
+
     use sha2::{Digest, Sha256};
 
     use super::*;
@@ -253,8 +255,11 @@ mod tests {
 
     fn attributes(os: &str, host: &str) -> Attributes {
         Attributes {
-            identifying: BTreeMap::new(),
-            non_identifying: BTreeMap::from([("os.type".into(), os.into()), ("host.name".into(), host.into())]),
+            identifying: AttributeMap::default(),
+            non_identifying: AttributeMap::from_iter([
+                ("os.type".into(), os.into()),
+                ("host.name".into(), host.into()),
+            ]),
         }
     }
 

@@ -52,8 +52,8 @@ enum AgentsCall {
 pub(super) struct Anonymous;
 
 impl AuthenticatedClient for Anonymous {
-    fn share_key(&self, _: IpAddr) -> ShareKey {
-        ShareKey::default()
+    fn share_key(&self, address: IpAddr) -> ShareKey {
+        ShareKey::of(&address.to_string(), None)
     }
 }
 

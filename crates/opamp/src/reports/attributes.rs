@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 
+use super::AttributeMap;
 use crate::{
     messages::{AgentDescription, AnyValue, KeyValue, any_value::Value},
     text::truncate,
@@ -22,16 +23,16 @@ const KEYS_LIMIT: usize = 64;
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Attributes {
     /// Attributes that identify the agent in its telemetry.
-    pub identifying: BTreeMap<String, String>,
+    pub identifying: AttributeMap,
     /// Attributes that describe where the agent runs.
-    pub non_identifying: BTreeMap<String, String>,
+    pub non_identifying: AttributeMap,
 }
 
 impl Attributes {
     /// Returns the value of an attribute. An identifying attribute overrides a non-identifying one with the same key.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.identifying.get(key).or_else(|| self.non_identifying.get(key)).map(String::as_str)
+        self.identifying.get(key).or_else(|| self.non_identifying.get(key))
     }
 }
 
@@ -44,12 +45,12 @@ impl Attributes {
 #[must_use]
 pub fn attributes(description: &AgentDescription) -> Attributes {
     let identifying = collect(&description.identifying_attributes, KEYS_LIMIT, |_| true);
-    let room = KEYS_LIMIT - identifying.len();
-    let non_identifying = collect(&description.non_identifying_attributes, room, |key| !identifying.contains_key(key));
+    let room = KEYS_LIMIT - identifying.pairs().len();
+    let non_identifying = collect(&description.non_identifying_attributes, room, |key| identifying.get(key).is_none());
     Attributes { identifying, non_identifying }
 }
 
-fn collect(list: &[KeyValue], room: usize, admits: impl Fn(&str) -> bool) -> BTreeMap<String, String> {
+fn collect(list: &[KeyValue], room: usize, admits: impl Fn(&str) -> bool) -> AttributeMap {
     let mut kept: BTreeMap<&str, &KeyValue> = BTreeMap::new();
     for attribute in list {
         let key = attribute.key.as_str();
@@ -215,7 +216,7 @@ mod tests {
         };
         let attributes = attributes(&description);
         assert_eq!(attributes.get("both"), Some("late"));
-        assert_eq!(attributes.non_identifying.keys().collect::<Vec<_>>(), ["os.type"]);
+        assert_eq!(attributes.non_identifying.to_map().keys().collect::<Vec<_>>(), ["os.type"]);
     }
 
     #[test]
@@ -226,8 +227,8 @@ mod tests {
         let mut description =
             AgentDescription { identifying_attributes: many("i"), non_identifying_attributes: many("n") };
         let kept = attributes(&description);
-        assert_eq!((kept.identifying.len(), kept.non_identifying.len()), (60, 4));
-        assert_eq!(kept.non_identifying.keys().next_back().map(String::as_str), Some("n03"));
+        assert_eq!((kept.identifying.pairs().len(), kept.non_identifying.pairs().len()), (60, 4));
+        assert_eq!(kept.non_identifying.to_map().keys().next_back().map(String::as_str), Some("n03"));
         description.non_identifying_attributes.reverse();
         assert_eq!(attributes(&description), kept);
     }

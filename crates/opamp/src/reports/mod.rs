@@ -3,11 +3,13 @@
 //! The protobuf decoder limits the depth of a report (100 levels), and the message size limits its width. This module
 //! limits what the server *keeps*. It never rejects a report; it truncates what is too long.
 
+mod attribute_map;
 mod attributes;
 mod components;
 mod effective_config;
 mod health;
 
+pub use attribute_map::AttributeMap;
 pub use attributes::{Attributes, attributes};
 pub use components::{ComponentsSummary, count_components};
 pub use effective_config::{EffectiveConfigSummary, EffectiveConfigText, summarise};

@@ -198,7 +198,7 @@ async fn measure(arguments: Arc<Arguments>, tls: Option<TlsConnector>) -> anyhow
     let (cpu, received) = (cpu_time(pid)?, replies.get());
     sleep(Duration::from_secs(arguments.heartbeats)).await;
     let cpu = (cpu_time(pid)? - cpu) / (replies.get() - received);
-    ensure!(sending.len() == arguments.agents, "agents have lost their connection");
+    ensure!(sending.try_join_next().is_none(), "agents have lost their connection");
     println!("{cpu:.2} {bytes:.0}");
     Ok(())
 }

@@ -1,20 +1,15 @@
 //! The memory use of a session. Each replica has ten thousand sessions, so the size of each one has a limit.
 
-use std::collections::BTreeMap;
-
 use super::*;
-use crate::messages::KeyValue;
-
-/// Size of a map node: 11 pairs, a pointer to the parent and two counters. A map of up to 11 keys has a single node.
-const MAP_NODE: usize = 11 * (size_of::<String>() + size_of::<String>()) + 16;
+use crate::{messages::KeyValue, reports::AttributeMap};
 
 /// What the allocator adds to a string, in bytes.
 const OVERHEAD: usize = 16;
 
-fn map(map: &BTreeMap<String, String>) -> usize {
-    let nodes = map.len().div_ceil(6);
-    let texts: usize = map.iter().map(|(key, value)| key.capacity() + value.capacity() + 2 * OVERHEAD).sum();
-    nodes * (MAP_NODE + OVERHEAD) + texts
+fn map(map: &AttributeMap) -> usize {
+    let pairs: usize = map.pairs().map(|(key, value)| key.len() + value.len() + size_of::<[usize; 2]>()).sum();
+    // Two reference counts, a string and a vector.
+    size_of::<[usize; 8]>() + 3 * OVERHEAD + pairs
 }
 
 /// Returns the heap memory of a session, including the overhead of the allocator.

@@ -121,8 +121,10 @@ fn partial_first_message_requests_full_state() {
 #[test]
 fn restored_state_does_not_replace_a_full_report() {
     // CMP-07: the state was lost with the previous process
-    let description =
-        Some(Attributes { identifying: [("host.name".into(), "a".into())].into(), ..Attributes::default() });
+    let description = Some(Attributes {
+        identifying: [("host.name".into(), "a".into())].into_iter().collect(),
+        ..Attributes::default()
+    });
     let remembered = RestoredState { description, ..RestoredState::default() };
     let mut stage = SessionHarness::with(Session::new(uid(), Some(remembered)));
     assert_eq!(stage.session.record().description.as_ref().unwrap().get("host.name"), Some("a"));
