@@ -109,7 +109,7 @@ mod tests {
                 backoff.written(now);
             }
             assert_eq!(backoff.exceeds_its_share(now), expected, "{writes} writes, one in {every} s");
-            assert!(!backoff.exceeds_its_share(now + seconds(30)), "it has been quiet");
+            assert!(!backoff.exceeds_its_share(now + seconds(30)), "no write for 30 s");
         }
     }
 

@@ -249,7 +249,7 @@ mod tests {
     fn certificate_issued_condition_exists_only_for_requested_certificates() {
         let (end, not_after) = (Timestamp::UNIX_EPOCH, Timestamp::UNIX_EPOCH);
         let valid = IssuedCertificate { serial: "0a".into(), not_after, secret: "opamp-cert-1".into() };
-        let told = |issued: IssuedCertificateView, acceptance| {
+        let observed = |issued: IssuedCertificateView, acceptance| {
             let found = desired_conditions(
                 &AgentView { acceptance, issued_certificate: issued, ..view() },
                 &view().record,
@@ -268,12 +268,12 @@ mod tests {
                 "the certificate expired at 1970-01-01T00:00:00Z",
             ),
         ] {
-            assert_eq!(told(issued, Acceptance::Admitted), Some((reason, message.into())));
+            assert_eq!(observed(issued, Acceptance::Admitted), Some((reason, message.into())));
         }
-        assert_eq!(told(IssuedCertificateView::NotIssued, Acceptance::Admitted), None);
+        assert_eq!(observed(IssuedCertificateView::NotIssued, Acceptance::Admitted), None);
         let waits = "the certificate is issued after the agent is approved";
         assert_eq!(
-            told(IssuedCertificateView::Pending, Acceptance::Pending),
+            observed(IssuedCertificateView::Pending, Acceptance::Pending),
             Some(("CertificatePending", waits.into()))
         );
     }

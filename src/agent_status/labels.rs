@@ -69,8 +69,8 @@ mod tests {
         let labels = labels(&view());
         assert_eq!(labels["opamp.dev/fleet"].as_deref(), Some("edge"));
         assert_eq!(labels["opamp.dev/service-version"].as_deref(), Some("0.140.0"));
-        assert_eq!(labels["opamp.dev/host-name"], None, "node 1 is no legal value: the label must go");
-        assert_eq!(labels["opamp.dev/host-arch"], None, "it has not said");
+        assert_eq!(labels["opamp.dev/host-name"], None, "an invalid value removes the label");
+        assert_eq!(labels["opamp.dev/host-arch"], None, "the agent has not reported it");
     }
 
     #[test]

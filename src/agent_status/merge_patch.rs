@@ -76,8 +76,8 @@ mod tests {
             if value.is_null() {
                 target.remove(key);
             } else {
-                let former = target.remove(key).unwrap_or(Value::Null);
-                target.insert(key.clone(), apply(former, value));
+                let earlier = target.remove(key).unwrap_or(Value::Null);
+                target.insert(key.clone(), apply(earlier, value));
             }
         }
         Value::Object(target)

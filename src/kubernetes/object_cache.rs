@@ -214,8 +214,8 @@ mod tests {
         };
         apply(Init, &[], "a list begins");
         apply(InitApply(config_map("shop", "rules", "1")), &["rules"], "listed");
-        apply(Init, &[], "the list broke off");
-        apply(InitApply(config_map("shop", "rules", "1")), &[], "listed again, unmoved");
+        apply(Init, &[], "the list was interrupted");
+        apply(InitApply(config_map("shop", "rules", "1")), &[], "listed again without a change");
         apply(InitApply(config_map("shop", "routes", "2")), &["routes"], "listed too");
         apply(InitDone, &[], "all are there");
         apply(Apply(config_map("shop", "rules", "3")), &["rules"], "changed");

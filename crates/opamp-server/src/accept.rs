@@ -22,7 +22,7 @@ pub async fn serve<S: Stream>(stream: S, remote: SocketAddr, slot: Slot, shared:
         biased;
         () = slot.evicted() => {
             shared.metrics.timeouts.inc();
-            tracing::debug!(%remote, "closed an idle connection to make room for newer ones");
+            tracing::debug!(%remote, "closed an idle connection because of the connection limit");
         }
         () = receive(stream, remote, Arc::clone(&slot), Arc::clone(&shared)) => {}
     }

@@ -285,10 +285,13 @@ mod tests {
     fn compressed_responses_use_at_most_a_quarter_of_message_memory() {
         let memory = Arc::new(MessageMemory::new(100 * KIB));
         let response = || vec![7; 20 * KIB];
-        let held = memory.store_response(response());
-        assert!(held.is_some() && memory.store_response(response()).is_none());
-        assert!(memory.store_response(vec![7; SMALL_MESSAGE_BYTES]).is_some(), "a small one takes none");
-        drop(held);
+        let kept = memory.store_response(response());
+        assert!(kept.is_some() && memory.store_response(response()).is_none());
+        assert!(
+            memory.store_response(vec![7; SMALL_MESSAGE_BYTES]).is_some(),
+            "a small response needs no shared memory"
+        );
+        drop(kept);
         assert!(memory.store_response(response()).is_some());
     }
 }

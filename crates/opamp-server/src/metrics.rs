@@ -49,7 +49,7 @@ pub struct ListenerMetrics {
     pub violations: Count<&'static str>,
     /// Closed WebSockets, by cause.
     pub closes: Count<&'static str>,
-    /// HTTP connections that the server closed because of a timeout, or to make room for newer ones.
+    /// HTTP connections that the server closed because of a timeout, or because of the connection limit.
     pub timeouts: Counter,
     /// `OpAMP-Instance-UID` headers that differ from the instance UID of the message (AMB-16).
     pub uid_header_mismatches: Counter,

@@ -117,8 +117,8 @@ mod tests {
         view
     }
 
-    fn shown(view: &AgentView, former: Option<&AgentConnectionSettings>) -> Option<AgentConnectionSettings> {
-        let previous = AgentStatus { connection_settings: former.cloned(), ..AgentStatus::default() };
+    fn shown(view: &AgentView, earlier: Option<&AgentConnectionSettings>) -> Option<AgentConnectionSettings> {
+        let previous = AgentStatus { connection_settings: earlier.cloned(), ..AgentStatus::default() };
         connection_settings(view, &view.record, &previous)
     }
 
@@ -144,17 +144,17 @@ mod tests {
     #[test]
     fn non_reporting_agent_shows_only_assumed_connection_settings() {
         let sent = AgentView { connection_settings: ConnectionSettingsView::Offered(hash()), ..view() };
-        assert_eq!(shown(&sent, None), None, "nobody knows whether it has arrived");
+        assert_eq!(shown(&sent, None), None, "the offer may not have arrived");
         let taken = AgentView { assumed_connection_settings: Some(hash()), ..sent.clone() };
         let taken = shown(&taken, None).expect("settings");
         assert_eq!(taken.offered, Some(hash().to_string()));
-        assert_eq!(shown(&sent, Some(&taken)), None, "it is offered others, and has not taken those");
+        assert_eq!(shown(&sent, Some(&taken)), None, "the agent has not applied the new offer");
     }
 
     #[test]
     fn failed_connection_settings_stay_in_status_until_applied() {
         let mut view = reporting(ConnectionSettingsView::Offered(hash()));
-        let former = AgentConnectionSettings { failed: Some(failed_status()), ..AgentConnectionSettings::default() };
+        let earlier = AgentConnectionSettings { failed: Some(failed_status()), ..AgentConnectionSettings::default() };
         let report = |hash: &[u8], state| {
             Some(Box::new(OfferReport { hash: hash.into(), state, error: "401".into(), since: MORNING }))
         };
@@ -164,7 +164,7 @@ mod tests {
             (hash().as_bytes(), OfferState::Applied, false),
         ] {
             view.record.connection_settings = report(hash, state);
-            let status = shown(&view, Some(&former)).expect("settings");
+            let status = shown(&view, Some(&earlier)).expect("settings");
             assert_eq!(status.failed.is_some(), stays, "{state:?}");
             assert_eq!(status.last_reported, Some(encoding::hex(hash)));
             assert_eq!(status.error, "401");
@@ -189,25 +189,32 @@ mod tests {
         let used = |serial: &str| {
             Some(CertificateInUse { serial: serial.into(), not_after: MORNING + 168.hours(), since: MORNING })
         };
-        let told = |view: &AgentView, former: Option<CertificateStatus>, now| {
-            let previous = AgentStatus { certificate: former, ..AgentStatus::default() };
+        let observed = |view: &AgentView, earlier: Option<CertificateStatus>, now| {
+            let previous = AgentStatus { certificate: earlier, ..AgentStatus::default() };
             certificate(view, &previous, now)
         };
-        let gist = |status: &Option<CertificateStatus>| {
+        let summary = |status: &Option<CertificateStatus>| {
             let status = status.as_ref().expect("a certificate");
             let secret = status.secret_ref.as_ref().expect("its Secret").name.clone();
             (status.serial.clone(), secret, status.in_use_since.is_some())
         };
-        let first = told(&AgentView { issued_certificate: issued("0a"), ..view() }, None, MORNING);
-        assert_eq!(gist(&first), ("0a".into(), "secret-0a".into(), false));
-        let first =
-            told(&AgentView { issued_certificate: issued("0a"), certificate: used("0a"), ..view() }, first, MORNING);
-        assert_eq!(gist(&first), ("0a".into(), "secret-0a".into(), true));
+        let first = observed(&AgentView { issued_certificate: issued("0a"), ..view() }, None, MORNING);
+        assert_eq!(summary(&first), ("0a".into(), "secret-0a".into(), false));
+        let first = observed(
+            &AgentView { issued_certificate: issued("0a"), certificate: used("0a"), ..view() },
+            first,
+            MORNING,
+        );
+        assert_eq!(summary(&first), ("0a".into(), "secret-0a".into(), true));
         let renewed = AgentView { issued_certificate: issued("0b"), ..view() };
-        assert_eq!(told(&renewed, first.clone(), MORNING), first, "the new one was not seen yet");
-        assert_eq!(gist(&told(&renewed, first.clone(), MORNING + 168.hours())).0, "0b", "the old one has ended");
-        assert_eq!(told(&view(), first.clone(), MORNING + 168.hours()), first, "there is nothing else to tell");
-        let second = told(&AgentView { certificate: used("0b"), ..renewed }, first, MORNING);
-        assert_eq!(gist(&second), ("0b".into(), "secret-0b".into(), true));
+        assert_eq!(observed(&renewed, first.clone(), MORNING), first, "the new one was not seen yet");
+        assert_eq!(
+            summary(&observed(&renewed, first.clone(), MORNING + 168.hours())).0,
+            "0b",
+            "the old certificate has expired"
+        );
+        assert_eq!(observed(&view(), first.clone(), MORNING + 168.hours()), first, "nothing else has changed");
+        let second = observed(&AgentView { certificate: used("0b"), ..renewed }, first, MORNING);
+        assert_eq!(summary(&second), ("0b".into(), "secret-0b".into(), true));
     }
 }

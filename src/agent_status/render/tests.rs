@@ -41,7 +41,7 @@ fn report(state: OfferState) -> OfferReport {
 }
 
 /// An agent that reports everything an agent can report.
-fn talkative() -> AgentView {
+fn fully_reported() -> AgentView {
     let mut view = view();
     let component = UnhealthyComponent {
         path: "pipeline:traces/exporter:otlp".into(),
@@ -86,7 +86,7 @@ fn refusal() -> String {
 
 /// An agent that has rejected its configuration and is otherwise healthy.
 fn refusing() -> AgentView {
-    let mut view = talkative();
+    let mut view = fully_reported();
     view.record.health = Some(Health { healthy: true, started_at: Some(MORNING), ..Health::default() });
     view.record.custom_capabilities.clear();
     view.record.remote_config = Some(OfferReport { error: refusal(), ..report(OfferState::Failed) });
@@ -120,7 +120,7 @@ fn in_use_since_is_the_first_use_of_the_current_certificate() {
         let not_after = MORNING + 168.hours();
         AgentView { certificate: Some(CertificateInUse { serial: serial.into(), not_after, since }), ..view() }
     };
-    let told = |status: &AgentStatus| {
+    let observed = |status: &AgentStatus| {
         let certificate = status.certificate.clone().expect("a certificate");
         (certificate.serial, certificate.in_use_since, certificate.secret_ref.map(|secret| secret.name))
     };
@@ -132,21 +132,21 @@ fn in_use_since_is_the_first_use_of_the_current_certificate() {
         in_use_since: None,
     };
     let issued = AgentStatus { certificate: Some(issued), ..AgentStatus::default() };
-    assert_eq!(rendered(&view(), &issued).certificate, issued.certificate, "it still comes with something else");
+    assert_eq!(rendered(&view(), &issued).certificate, issued.certificate, "the agent still uses another credential");
     let first = rendered(&used("0a", MORNING), &issued);
-    assert_eq!(told(&first), ("0a".into(), Some(Time(MORNING)), Some("opamp-cert-1".into())));
+    assert_eq!(observed(&first), ("0a".into(), Some(Time(MORNING)), Some("opamp-cert-1".into())));
     let later = MORNING + 1.hour();
     assert_eq!(rendered(&used("0a", later), &first).certificate, first.certificate);
     let renewed = rendered(&used("0b", later), &first);
-    assert_eq!(told(&renewed), ("0b".into(), Some(Time(later)), None));
-    assert_eq!(rendered(&view(), &renewed).certificate, renewed.certificate, "an end is not forgotten");
+    assert_eq!(observed(&renewed), ("0b".into(), Some(Time(later)), None));
+    assert_eq!(rendered(&view(), &renewed).certificate, renewed.certificate, "the status keeps the expiry");
 }
 
 #[test]
 fn shortened_status_lists_contain_the_number_of_omitted_entries() {
-    let status = rendered(&talkative(), &AgentStatus::default());
+    let status = rendered(&fully_reported(), &AgentStatus::default());
     let record = record_from_status(&status);
-    assert_eq!(record.custom_capabilities, Vec::<String>::new(), "the last entry is no capability");
+    assert_eq!(record.custom_capabilities, Vec::<String>::new(), "the last entry is not a capability");
     let health = status.health.expect("health");
     assert_eq!((health.unhealthy_components.len(), health.unhealthy_left_out), (3, Some(44)));
     assert_eq!(status.custom_capabilities.len(), 16);
@@ -155,8 +155,8 @@ fn shortened_status_lists_contain_the_number_of_omitted_entries() {
 
 #[test]
 fn restarted_operator_keeps_status_until_the_agent_reports_again() {
-    let before = rendered(&talkative(), &AgentStatus::default());
-    let mut quiet = talkative();
+    let before = rendered(&fully_reported(), &AgentStatus::default());
+    let mut quiet = fully_reported();
     quiet.record = AgentRecord {
         capabilities: quiet.record.capabilities,
         failed_config: quiet.record.failed_config,
@@ -167,7 +167,7 @@ fn restarted_operator_keeps_status_until_the_agent_reports_again() {
 
 #[test]
 fn status_fields_are_removed_when_the_agent_loses_the_capability() {
-    let before = rendered(&talkative(), &AgentStatus::default());
+    let before = rendered(&fully_reported(), &AgentStatus::default());
     let mut changed = view();
     changed.record.capabilities = capabilities(&[Capability::ReportsStatus]);
     let after = rendered(&changed, &before);
@@ -194,7 +194,7 @@ fn remote_config_status_survives_losing_and_regaining_the_fleet() {
 
 #[test]
 fn failed_remote_config_stays_in_status_until_applied() {
-    let failed = rendered(&talkative(), &AgentStatus::default());
+    let failed = rendered(&fully_reported(), &AgentStatus::default());
     let kept = |status: &AgentStatus| status.remote_config.as_ref().is_some_and(|config| config.failed.is_some());
     let mut view = view();
     for (state, expected) in [(OfferState::Applying, true), (OfferState::Applied, false)] {
@@ -236,7 +236,7 @@ fn connected_condition_changes_at_the_time_of_disconnection() {
 #[test]
 fn unchanged_view_renders_the_same_status() {
     let owner = owner();
-    for mut view in [view(), talkative()] {
+    for mut view in [view(), fully_reported()] {
         view.connection.since = "2027-01-15T08:00:00.123456789Z".parse().expect("a time");
         let status = render(&view, &AgentStatus::default(), at(MORNING, &owner));
         let acknowledged = serde_json::to_value(&status).expect("JSON");
@@ -249,10 +249,10 @@ fn unchanged_view_renders_the_same_status() {
 #[test]
 fn agent_object_with_errors_stays_below_4_kib() {
     let metadata = 600; // name, namespace, UID, resourceVersion, times, six labels
-    let mut unwell = talkative();
-    unwell.record.health.as_mut().expect("health").last_error = "x".repeat(200);
-    unwell.record.custom_capabilities.truncate(4);
-    for mut view in [refusing(), unwell] {
+    let mut unhealthy = fully_reported();
+    unhealthy.record.health.as_mut().expect("health").last_error = "x".repeat(200);
+    unhealthy.record.custom_capabilities.truncate(4);
+    for mut view in [refusing(), unhealthy] {
         view.record.description = Some(Attributes {
             identifying: (0..4).map(|n| (format!("service.key{n}"), "v".repeat(36))).collect(),
             non_identifying: (0..8).map(|n| (format!("host.key{n}"), "v".repeat(24))).collect(),
@@ -265,7 +265,7 @@ fn agent_object_with_errors_stays_below_4_kib() {
 
 #[test]
 fn agent_object_with_settings_and_certificate_stays_below_4_kib() {
-    let mut agent = talkative();
+    let mut agent = fully_reported();
     agent.record.health = Some(Health { healthy: true, started_at: Some(MORNING), ..Health::default() });
     agent.record.custom_capabilities.truncate(4);
     agent.record.description = Some(Attributes {
@@ -301,7 +301,7 @@ fn effective_config_secret_ref_stays_until_configuration_or_fleet_changes() {
         let config = status.effective_config.clone().expect("a configuration");
         (config.secret_ref.map(|secret| secret.name), config.not_stored)
     };
-    let mut view = talkative();
+    let mut view = fully_reported();
     view.effective_config = EffectiveConfigView::Stored(secret("opamp-effective-1"));
     let before = rendered(&view, &AgentStatus::default());
     let kept = Some("opamp-effective-1".to_owned());

@@ -25,10 +25,10 @@ async fn existing_object_is_read_once_and_claimed_in_the_first_patch() {
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["GET telemetry", "PATCH telemetry status", "PATCH telemetry"]);
     assert_eq!(bench.epoch("telemetry", agent(1)), 5);
-    let told = bench.calls();
-    let ViewsCall::Remembered(status) = &told[0] else { panic!("{told:?}") };
+    let observed = bench.calls();
+    let ViewsCall::Remembered(status) = &observed[0] else { panic!("{observed:?}") };
     assert_eq!(status.attributes.as_ref().expect("attributes").identifying["service.name"], "from-the-status");
-    assert_eq!(told.len(), 1);
+    assert_eq!(observed.len(), 1);
     bench.change(agent(1), |view| view.record.health = Some(Health::default()));
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status"]);
@@ -51,8 +51,8 @@ async fn after_a_conflict_the_object_is_read_and_written_again() {
     bench.change(agent(1), |_| {});
     bench.wait_until_written().await;
     bench.server.requests();
-    let wish = json!({"spec": {"reoffer": {"requestedAt": "2026-11-29T12:00:00Z"}}});
-    bench.server.modify("telemetry", &agent(1).to_string(), &wish);
+    let reoffer = json!({"spec": {"reoffer": {"requestedAt": "2026-11-29T12:00:00Z"}}});
+    bench.server.modify("telemetry", &agent(1).to_string(), &reoffer);
     bench.change(agent(1), |view| view.record.health = Some(Health::default()));
     bench.wait_until_written().await;
     assert_eq!(
@@ -69,8 +69,8 @@ async fn watched_spec_change_updates_observed_generation() {
     let bench = TestWriter::empty();
     bench.change(agent(1), |_| {});
     bench.wait_until_written().await;
-    let wish = json!({"spec": {"reoffer": {"requestedAt": "2026-11-29T12:00:00Z"}}});
-    bench.server.modify("telemetry", &agent(1).to_string(), &wish);
+    let reoffer = json!({"spec": {"reoffer": {"requestedAt": "2026-11-29T12:00:00Z"}}});
+    bench.server.modify("telemetry", &agent(1).to_string(), &reoffer);
     bench.server.requests();
     bench.sync_cache();
     bench.change(agent(1), |_| {});
@@ -93,7 +93,7 @@ async fn superseded_session_writes_nothing_until_a_new_session_claims() {
     assert_eq!(bench.calls(), [ViewsCall::Superseded { claim_number: 1, by: "opamp-operator-1".into() }]);
     bench.change(agent(1), |view| view.record.health = None);
     bench.wait_until_written().await;
-    assert_eq!(bench.server.requests(), Vec::<String>::new(), "not a word more from this session");
+    assert_eq!(bench.server.requests(), Vec::<String>::new(), "this session writes nothing more");
     bench.change(agent(1), |view| view.claim_number = 2);
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status"]);
@@ -113,7 +113,7 @@ async fn object_is_read_again_after_an_unanswered_write() {
     assert_eq!(bench.epoch("telemetry", agent(1)), 2);
     bench.change(agent(1), |view| view.record.health = Some(Health::default()));
     bench.wait_until_written().await;
-    assert_eq!(bench.epoch("telemetry", agent(1)), 2, "and the claim is known to be ours");
+    assert_eq!(bench.epoch("telemetry", agent(1)), 2, "the writer recognizes its own claim");
 }
 
 #[tokio::test(start_paused = true)]

@@ -92,7 +92,11 @@ async fn an_object_deleted_right_after_its_first_write_is_created_again() {
     bench.wait_until_written().await;
     bench.sync_cache();
     advance_clock(Duration::from_secs(10)).await;
-    assert_eq!(bench.server.requests(), ["POST telemetry", "PATCH telemetry status"], "its own writes are no news");
+    assert_eq!(
+        bench.server.requests(),
+        ["POST telemetry", "PATCH telemetry status"],
+        "its own writes cause no request"
+    );
     bench.server.delete("telemetry", &agent(1).to_string());
     bench.sync_cache();
     advance_clock(Duration::from_secs(10)).await;
@@ -119,7 +123,7 @@ async fn changes_by_users_to_the_status_or_our_labels_are_reverted() {
     let after = bench.server.object("telemetry", &name).expect("the object");
     assert_eq!(after["status"], before["status"]);
     assert_eq!(after["metadata"]["labels"]["opamp.dev/fleet"], "edge");
-    assert_eq!(after["metadata"]["labels"]["team"], "shop", "other people's labels are theirs");
+    assert_eq!(after["metadata"]["labels"]["team"], "shop", "other labels stay");
 }
 
 #[tokio::test(start_paused = true)]
@@ -186,7 +190,7 @@ async fn move_creates_and_claims_the_new_object_before_deleting_the_old_one() {
     assert_eq!(bench.server.requests(), ["POST telemetry", "PATCH telemetry status", "DELETE opamp-system"]);
     assert_eq!(bench.epoch("telemetry", agent(1)), 2, "one more than the old one's");
     let failed = bench.status("telemetry", agent(1)).remote_config.and_then(|config| config.failed);
-    assert_eq!(failed.map(|failed| failed.error).as_deref(), Some("bad"), "what was known moves along");
+    assert_eq!(failed.map(|failed| failed.error).as_deref(), Some("bad"), "the new object keeps the status");
     assert_eq!(bench.server.list().len(), 1);
 }
 

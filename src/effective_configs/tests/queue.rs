@@ -25,7 +25,7 @@ const TOO_MANY: SubmitResult = SubmitResult::Not(NotStored::TooMany);
 const REFUSED: Option<NotStored> = Some(NotStored::Refused);
 
 /// A notification: the number of the agent, the number of the text, and why it is not stored.
-type Told = (usize, usize, Option<NotStored>);
+type Notification = (usize, usize, Option<NotStored>);
 
 /// A queue for all namespaces, and a clock.
 struct Bench {
@@ -68,9 +68,9 @@ impl Bench {
     }
 
     /// Writes the text that is due, and returns the notifications.
-    fn write(&mut self, attempt: WriteResult) -> Vec<Told> {
+    fn write(&mut self, attempt: WriteResult) -> Vec<Notification> {
         let draft = self.queue.next(self.now).expect("a text that is due");
-        told(self.queue.finish_write(&draft, attempt, self.now).results)
+        notifications(self.queue.finish_write(&draft, attempt, self.now).results)
     }
 
     /// Returns when the next write is due, or `None` if there is none.
@@ -86,13 +86,13 @@ fn shown(draft: &Draft) -> PartialObjectMeta<Secret> {
     PartialObjectMeta { metadata, ..PartialObjectMeta::default() }
 }
 
-fn told(news: Vec<EffectiveConfigStorageResult>) -> Vec<Told> {
+fn notifications(result: Vec<EffectiveConfigStorageResult>) -> Vec<Notification> {
     let agent = |uid| (0..1_000).find(|number| super::agent(*number) == uid).expect("one of ours");
     let text = |secret: &str| (0..1_000).find(|number| draft(*number).key.name == secret).expect("one of ours");
-    let mut told: Vec<_> =
-        news.into_iter().map(|news| (agent(news.agent), text(&news.secret), news.not_stored)).collect();
-    told.sort_by_key(|(agent, ..)| *agent);
-    told
+    let mut notifications: Vec<_> =
+        result.into_iter().map(|result| (agent(result.agent), text(&result.secret), result.not_stored)).collect();
+    notifications.sort_by_key(|(agent, ..)| *agent);
+    notifications
 }
 
 fn waits(number: usize) -> SubmitResult {
@@ -128,7 +128,11 @@ fn effective_configs_are_written_only_after_the_initial_list() {
     assert_eq!(bench.next_due(), None);
     assert_eq!(bench.queue.stored(), None);
     bench.sees(Init);
-    assert_eq!(told(bench.sees(InitApply(shown(&draft(1)))).results), [(1, 1, None)], "another replica has written it");
+    assert_eq!(
+        notifications(bench.sees(InitApply(shown(&draft(1)))).results),
+        [(1, 1, None)],
+        "another replica has written it"
+    );
     bench.sees(InitDone);
     assert!(bench.queue.next(bench.now) == Ok(draft(2)));
     assert_eq!(bench.queue.stored().map(|kept| kept.len()), Some(1));
@@ -157,7 +161,7 @@ fn fleet_stores_at_most_100_effective_config_secrets() {
     assert_eq!(bench.put(101, 102), TOO_MANY);
     assert_eq!(bench.queue.take_rejected_agents(), []);
     assert_eq!(bench.sees(Delete(shown(&draft(7)))).deleted, keys(&[7]));
-    assert_eq!(bench.queue.take_rejected_agents(), [agent(100)], "as many as there is room for");
+    assert_eq!(bench.queue.take_rejected_agents(), [agent(100)], "one agent for each free Secret");
     assert_eq!(bench.put(100, 100), waits(100));
     assert_eq!(bench.queue.take_rejected_agents(), []);
 }
@@ -257,6 +261,6 @@ fn occupied_secret_name_is_reported_as_refused() {
     let mut other = shown(&draft(2));
     other.metadata.annotations.get_or_insert_default().insert(HASH_ANNOTATION.into(), "another".into());
     bench.put(2, 2);
-    assert_eq!(told(bench.sees(Apply(other)).results), [(2, 2, REFUSED)]);
+    assert_eq!(notifications(bench.sees(Apply(other)).results), [(2, 2, REFUSED)]);
     assert_eq!(bench.put(2, 2), SubmitResult::Not(NotStored::Refused));
 }

@@ -19,11 +19,11 @@ use crate::{
 
 /// Records the notifications from the store.
 #[derive(Default)]
-struct Told {
+struct Notifications {
     results: Mutex<Vec<EffectiveConfigStorageResult>>,
 }
 
-impl StoreObserver for Told {
+impl StoreObserver for Notifications {
     fn storage_finished(&self, result: EffectiveConfigStorageResult) {
         self.results.lock().push(result);
     }
@@ -36,16 +36,16 @@ impl StoreObserver for Told {
 struct Bench {
     server: ApiServer,
     store: Store,
-    told: Arc<Told>,
+    notifications: Arc<Notifications>,
 }
 
 impl Bench {
     fn start(server: ApiServer, limits: RateLimits) -> Self {
         let store = Store::new(Scope::All, ApiRequests::new(limits));
-        let told = Arc::new(Told::default());
-        let observer = Arc::clone(&told) as Arc<dyn StoreObserver>;
+        let notifications = Arc::new(Notifications::default());
+        let observer = Arc::clone(&notifications) as Arc<dyn StoreObserver>;
         tokio::spawn(store.clone().run(server.client(), server.client().into(), observer));
-        Self { server, store, told }
+        Self { server, store, notifications }
     }
 
     fn with(server: ApiServer) -> Self {
@@ -58,11 +58,11 @@ impl Bench {
     }
 
     /// Waits until the store has sent this number of notifications, and returns them.
-    async fn told(&self, agents: usize) -> Vec<EffectiveConfigStorageResult> {
-        while self.told.results.lock().len() < agents {
+    async fn notifications(&self, agents: usize) -> Vec<EffectiveConfigStorageResult> {
+        while self.notifications.results.lock().len() < agents {
             pass().await;
         }
-        std::mem::take(&mut self.told.results.lock())
+        std::mem::take(&mut self.notifications.results.lock())
     }
 
     /// Waits until the store has listed all Secrets.
@@ -87,7 +87,7 @@ fn name(number: usize) -> Arc<str> {
     draft(number).key.name.as_str().into()
 }
 
-fn news(by: usize, number: usize, not_stored: Option<NotStored>) -> EffectiveConfigStorageResult {
+fn result(by: usize, number: usize, not_stored: Option<NotStored>) -> EffectiveConfigStorageResult {
     EffectiveConfigStorageResult { agent: agent(by), secret: name(number), not_stored }
 }
 
@@ -103,8 +103,8 @@ async fn agents_with_the_same_effective_config_share_one_secret() {
     for by in 0..500 {
         assert_eq!(bench.put(1, by), SubmitResult::Waits(name(1)));
     }
-    let told = bench.told(500).await;
-    assert!(told.iter().all(|news| *news.secret == *name(1) && news.not_stored.is_none()));
+    let notifications = bench.notifications(500).await;
+    assert!(notifications.iter().all(|result| *result.secret == *name(1) && result.not_stored.is_none()));
     assert_eq!(bench.writes(), [CREATE]);
     assert_eq!(bench.put(1, 501), SubmitResult::AlreadyStored(name(1)));
     let secrets = bench.server.secrets();
@@ -118,12 +118,12 @@ async fn secret_written_by_another_replica_is_reused() {
     server.put(&serde_json::to_value(draft(1).secret).expect("JSON"));
     let bench = Bench::with(server);
     bench.put(1, 1);
-    assert_eq!(bench.told(1).await, [news(1, 1, None)]);
+    assert_eq!(bench.notifications(1).await, [result(1, 1, None)]);
     assert_eq!(bench.writes(), [""; 0], "the list has shown it");
     // Another replica creates this Secret after the list, and the watch has not delivered it yet.
     bench.server.put(&serde_json::to_value(draft(2).secret).expect("JSON"));
     bench.put(2, 2);
-    assert_eq!(bench.told(1).await, [news(2, 2, None)]);
+    assert_eq!(bench.notifications(1).await, [result(2, 2, None)]);
     assert_eq!(bench.writes(), [CREATE.to_owned(), format!("GET {}", path(2))]);
 }
 
@@ -135,7 +135,7 @@ async fn secret_with_different_content_is_not_referenced() {
     other["data"] = serde_json::json!({"config": "b3RoZXI="});
     bench.server.put(&other);
     bench.put(1, 1);
-    assert_eq!(bench.told(1).await, [news(1, 1, Some(NotStored::Refused))]);
+    assert_eq!(bench.notifications(1).await, [result(1, 1, Some(NotStored::Refused))]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,7 +143,7 @@ async fn secret_write_is_retried_while_the_api_server_is_overloaded() {
     let bench = Bench::with(ApiServer::default());
     bench.server.refuse(&[(429, "TooManyRequests"), (503, "ServiceUnavailable"), (504, "Timeout")]);
     bench.put(1, 1);
-    assert_eq!(bench.told(1).await, [news(1, 1, None)]);
+    assert_eq!(bench.notifications(1).await, [result(1, 1, None)]);
     assert_eq!(bench.writes(), [CREATE; 4]);
 }
 
@@ -152,8 +152,8 @@ async fn forbidden_secret_write_is_reported_and_retried() {
     let bench = Bench::with(ApiServer::default());
     bench.server.refuse(&[(403, "Forbidden")]);
     bench.put(1, 1);
-    let told = bench.told(2).await;
-    assert_eq!(told, [news(1, 1, Some(NotStored::Refused)), news(1, 1, None)]);
+    let notifications = bench.notifications(2).await;
+    assert_eq!(notifications, [result(1, 1, Some(NotStored::Refused)), result(1, 1, None)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,7 +163,7 @@ async fn effective_config_writes_respect_the_rate_limit() {
     for number in 0..60 {
         bench.put(number, number);
     }
-    bench.told(60).await;
+    bench.notifications(60).await;
     let took = start.elapsed().as_secs_f64();
     assert!((4.0..6.0).contains(&took), "20 at once and 10 a second: {took}");
 }

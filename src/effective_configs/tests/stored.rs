@@ -39,7 +39,7 @@ fn secret_name_is_a_hash_of_the_redacted_content() {
     assert_eq!(one, format!("{PREFIX}{}", &drafted(&[("a", "b: c")]).hash[..10]));
     assert_eq!(one.len(), PREFIX.len() + 10);
     assert_eq!(fleet_prefix(&one), PREFIX);
-    assert_eq!(name(&[("a", "token: x")]), name(&[("a", "token: another")]), "a secret is no part of it");
+    assert_eq!(name(&[("a", "token: x")]), name(&[("a", "token: another")]), "it contains no secret");
     for other in [&[("b", "b: c")][..], &[("a", "b: d")], &[("a", "b: c"), ("", "")], &[]] {
         assert_ne!(one, name(other), "{other:?}");
     }
@@ -77,7 +77,7 @@ fn oversized_and_non_yaml_configurations_are_not_stored() {
     assert!(of(&text(&[("a", &body(200 << 10)), ("b", &body(56 << 10))])).is_ok());
     assert_eq!(of(&text(&[("a", &body(200 << 10)), ("b", &body((56 << 10) + 1))])), Err(NotStored::TooLarge));
     let marks = format!("tokens: [{}]", "x,".repeat(50_000));
-    assert_eq!(of(&text(&[("a", &marks)])), Err(NotStored::TooLarge), "large by its marks");
+    assert_eq!(of(&text(&[("a", &marks)])), Err(NotStored::TooLarge), "too large after redaction");
     let names: Vec<String> = (0..65).map(|number| number.to_string()).collect();
     let many: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "")).collect();
     assert_eq!(of(&text(&many)), Err(NotStored::TooLarge), "many files");

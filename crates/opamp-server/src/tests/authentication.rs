@@ -28,7 +28,7 @@ async fn authentication_error_determines_status_and_headers_on_both_transports()
             assert_eq!(String::from_utf8(response.body).unwrap(), says);
         }
     }
-    assert!(harness.seen.try_recv().is_err(), "no agent heard of any of it");
+    assert!(harness.seen.try_recv().is_err(), "no message reaches the agents");
 }
 
 #[tokio::test(start_paused = true)]
@@ -39,7 +39,7 @@ async fn authentication_timeout_gets_503_and_delays_no_other_client() {
     let slow = &["Authorization: Bearer slow"];
     let (opened, polled, others) = tokio::join!(socket.handshake(slow), poll.post(slow, b"report"), async {
         let mut other = harness.open().await;
-        assert_eq!(passed(start), Duration::ZERO, "whoever is not known yet has no turn");
+        assert_eq!(passed(start), Duration::ZERO, "an unauthenticated client does not delay other handshakes");
         other.send(b"report").await;
         other.message().await;
     });
@@ -64,7 +64,7 @@ async fn disconnect_during_authentication_frees_all_resources() {
     harness.all_closed().await;
     assert_eq!(passed(start), Duration::ZERO);
     assert_eq!(harness.shared.limiter.state(), (0, 2_000));
-    assert_eq!(Arc::strong_count(&harness.shared), 1, "the last connection let go of all that it had");
+    assert_eq!(Arc::strong_count(&harness.shared), 1, "the connections have released everything");
 }
 
 #[tokio::test(start_paused = true)]

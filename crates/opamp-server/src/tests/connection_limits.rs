@@ -51,10 +51,10 @@ async fn silent_websockets_are_limited_in_number_and_time() {
     assert_eq!(silent[0].message().await, "re: report");
     let _fourth = harness.open().await;
     assert_eq!(harness.dial().await.handshake(&[]).await.status, 503, "full again");
-    assert_eq!(harness.dial().await.post(&[], b"poll").await.status, 200, "HTTP is not concerned");
+    assert_eq!(harness.dial().await.post(&[], b"poll").await.status, 200, "the limit does not apply to HTTP");
     assert_eq!(silent[1].receive().await, Frame::Close(Some(1008)));
     assert_eq!(passed(start).as_secs(), 30);
-    assert_eq!(harness.dial().await.handshake(&[]).await.status, 101, "there is room again");
+    assert_eq!(harness.dial().await.handshake(&[]).await.status, 101, "a connection is free again");
 }
 
 #[tokio::test(start_paused = true)]

@@ -100,7 +100,7 @@ async fn drained_listener_has_no_connections_and_stops_listening() {
     }
     drop(clients);
     assert_eq!(drained.await.unwrap(), Drained::Completely);
-    assert!(TcpStream::connect(local).await.is_err(), "nobody listens");
+    assert!(TcpStream::connect(local).await.is_err(), "the listener is closed");
 }
 
 #[tokio::test(start_paused = true)]

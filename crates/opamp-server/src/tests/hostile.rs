@@ -28,11 +28,11 @@ async fn idle_clients_that_use_all_connections_do_not_block_agents() {
     let harness = Harness::new(Limits { connections: 20, ..Limits::default() });
     let start = Instant::now();
     let mut earlier = harness.open().await;
-    let mut strangers = Vec::new();
+    let mut attackers = Vec::new();
     for request in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"GET / HT", b""].into_iter().cycle().take(1_000) {
-        let mut stranger = harness.dial().await;
-        stranger.write(request).await;
-        strangers.push(stranger);
+        let mut attacker = harness.dial().await;
+        attacker.write(request).await;
+        attackers.push(attacker);
     }
     assert_eq!(harness.shared.limiter.state().0, 20 + EXTRA_CONNECTIONS);
     for client in [&mut harness.open().await, &mut earlier] {
@@ -40,23 +40,23 @@ async fn idle_clients_that_use_all_connections_do_not_block_agents() {
         assert_eq!(client.message().await, "re: report");
     }
     assert_eq!(harness.dial().await.post(&[], b"poll").await.status, 200);
-    assert!(passed(start) < Duration::from_secs(1), "no timer had to close a stranger's connection");
+    assert!(passed(start) < Duration::from_secs(1), "no timer had to close an attacker's connection");
     assert!(harness.shared.tasks.len() <= 20 + EXTRA_CONNECTIONS, "{}", harness.shared.tasks.len());
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_client_cannot_use_all_websocket_connections() {
     let harness = Harness::new(Limits { connections: 20, ..Limits::default() });
-    let mut held = Vec::new();
+    let mut kept = Vec::new();
     let refused = loop {
         let mut client = harness.dial().await;
         let status = client.handshake(&[]).await.status;
         if status != 101 {
             break status;
         }
-        held.push(client);
+        kept.push(client);
     };
-    assert_eq!((held.len(), refused), (18, 503));
+    assert_eq!((kept.len(), refused), (18, 503));
     let mut honest = Client::new(harness.connect(([10, 9, 8, 7], 1).into()).await);
     assert_eq!(honest.handshake(&[]).await.status, 101);
 }
@@ -208,7 +208,7 @@ async fn unread_compressed_responses_stay_within_the_memory_limit() {
     while !harness.shared.tasks.is_empty() {
         sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(harness.shared.message_memory.used(), 0, "all is given back");
+    assert_eq!(harness.shared.message_memory.used(), 0, "all memory is released");
 }
 
 #[tokio::test(start_paused = true)]

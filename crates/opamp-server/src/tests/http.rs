@@ -80,8 +80,8 @@ async fn invalid_http_requests_get_the_matching_error_status() {
         assert_eq!(response.header("connection"), Some("close"), "{line} {headers:?}");
         client.ended().await;
     }
-    assert!(harness.seen.try_recv().is_err(), "AUTH-04: no agent heard of any of it");
-    assert_eq!(passed(start), Duration::ZERO, "whoever is turned away keeps no connection");
+    assert!(harness.seen.try_recv().is_err(), "AUTH-04: no message reaches the agents");
+    assert_eq!(passed(start), Duration::ZERO, "the server closes a rejected connection");
 }
 
 #[tokio::test(start_paused = true)]
@@ -141,7 +141,7 @@ async fn incomplete_request_header_closes_the_connection_after_the_timeout() {
     sleep(Duration::from_secs(8)).await;
     client.write(b"st: ").await;
     client.ended().await;
-    assert_eq!(passed(start), Duration::from_secs(10), "more bytes do not buy more time");
+    assert_eq!(passed(start), Duration::from_secs(10), "more bytes do not extend the deadline");
 }
 
 #[tokio::test(start_paused = true)]

@@ -34,12 +34,12 @@ async fn trusted_proxy_protocol_header_sets_the_client_address() {
     client.send(b"report").await;
     client.message().await;
     let super::AgentsCall::Received(connection, _) = harness.next().await else { panic!("received comes first") };
-    let told = SocketAddr::from(([198, 51, 100, 7], 40_000));
-    assert_eq!((connection.remote, harness.take_authentications()[0].0.address), (told, told));
+    let observed = SocketAddr::from(([198, 51, 100, 7], 40_000));
+    assert_eq!((connection.remote, harness.take_authentications()[0].0.address), (observed, observed));
     let mut itself = harness.dial().await;
     itself.write(b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0").await;
     assert_eq!(itself.post(&[], b"report").await.status, 200);
-    assert_eq!(harness.take_authentications()[0].0.address, peer().address, "the proxy speaks for itself");
+    assert_eq!(harness.take_authentications()[0].0.address, peer().address, "the proxy is the client");
 }
 
 #[tokio::test(start_paused = true)]
@@ -77,13 +77,13 @@ async fn proxy_header_from_an_untrusted_address_gets_400() {
         assert!(answer.starts_with(b"HTTP/1.1 400"), "{}", String::from_utf8_lossy(&answer));
         assert!(harness.take_authentications().is_empty());
         let mut direct = Client::new(harness.connect(elsewhere()).await);
-        assert_eq!(direct.post(&[], b"report").await.status, 200, "who is no proxy needs no header");
+        assert_eq!(direct.post(&[], b"report").await.status, 200, "only a proxy needs the header");
         assert_eq!(harness.take_authentications()[0].0.address, elsewhere());
     }
 }
 
 /// Returns a certificate, and the header line that contains it.
-fn told(serial: u64) -> (CertificateDer<'static>, String) {
+fn observed(serial: u64) -> (CertificateDer<'static>, String) {
     let certificate = Authority::new("fleet").for_client(serial).certificate.der().clone();
     let line = format!("Client-Cert: :{}:", STANDARD.encode(&certificate));
     (certificate, line)
@@ -92,7 +92,7 @@ fn told(serial: u64) -> (CertificateDer<'static>, String) {
 #[tokio::test(start_paused = true)]
 async fn trusted_proxy_provides_the_client_certificate_of_each_request() {
     let harness = behind(ProxyProtocol::Disabled, CertificateHeader::Trusted);
-    let [(one, one_line), (two, two_line)] = [told(1), told(2)];
+    let [(one, one_line), (two, two_line)] = [observed(1), observed(2)];
     let mut client = harness.dial().await;
     for line in [&[&*one_line][..], &[&two_line], &[]] {
         assert_eq!(client.post(line, b"report").await.status, 200);
@@ -102,13 +102,13 @@ async fn trusted_proxy_provides_the_client_certificate_of_each_request() {
     let certificates: Vec<_> = asked.iter().map(|(peer, _)| peer.certificates.as_deref()).collect();
     let (one, two) = ([one], [two]);
     assert_eq!(certificates, [Some(&one[..]), Some(&two[..]), None, Some(&one[..])]);
-    assert!(asked.iter().all(|(_, headers)| !headers.contains_key("client-cert")), "nobody else reads it");
+    assert!(asked.iter().all(|(_, headers)| !headers.contains_key("client-cert")), "the server removes the header");
 }
 
 #[tokio::test(start_paused = true)]
 async fn invalid_client_certificate_header_gets_400() {
     let harness = behind(ProxyProtocol::Disabled, CertificateHeader::Trusted);
-    let (_, line) = told(1);
+    let (_, line) = observed(1);
     let (underscore, chain) = (line.replace("Client-Cert", "Client_Cert"), line.replace("Cert", "Cert-Chain"));
     for (case, lines) in [
         ("twice", &[&*line, &line][..]),
@@ -125,7 +125,7 @@ async fn invalid_client_certificate_header_gets_400() {
 
 #[tokio::test(start_paused = true)]
 async fn ignores_client_certificate_headers_from_untrusted_sources() {
-    let (_, line) = told(1);
+    let (_, line) = observed(1);
     let underscore = line.replace("Client-Cert", "Client_Cert");
     for (case, believed, remote) in [
         ("from elsewhere", CertificateHeader::Trusted, elsewhere()),
@@ -146,7 +146,7 @@ async fn ignores_client_certificate_headers_from_untrusted_sources() {
 async fn address_in_a_proxy_header_does_not_make_the_sender_trusted() {
     // A PROXY header contains the address of an agent, even if this address is in the range of the trusted proxies.
     let harness = behind(ProxyProtocol::Required, CertificateHeader::Trusted);
-    let (_, line) = told(1);
+    let (_, line) = observed(1);
     let mut stream = harness.connect(elsewhere()).await;
     let mut header = HEADER.to_vec();
     header[16..20].copy_from_slice(&[192, 0, 2, 1]);

@@ -235,7 +235,7 @@ async fn invalid_client_certificate_gets_the_matching_tls_alert() {
     }
     assert_eq!(secured.count(TlsOutcome::CertificateRefused), 8);
     let remotes = secured.trust.remotes.lock();
-    assert_eq!(*remotes, [peer().address].into(), "whoever judges knows where it comes from");
+    assert_eq!(*remotes, [peer().address].into(), "the verifier gets the client's address");
     assert!(secured.harness.take_authentications().is_empty());
 }
 
@@ -298,7 +298,7 @@ async fn replacing_server_certificate_and_ca_keeps_open_websockets() {
     secured.trust.move_to(&next);
     let before = secured.authority.client(&TLS13, None);
     let error = secured.connect(&Arc::new(before)).await.unwrap_err();
-    assert!(error.to_string().contains("UnknownIssuer"), "the former server is no more: {error}");
+    assert!(error.to_string().contains("UnknownIssuer"), "the previous certificate is replaced: {error}");
     let config = Arc::new(next.client(&TLS13, Some(&next.for_client(8))));
     let mut client = secured.connect(&config).await.unwrap();
     client.upgrade().await;

@@ -208,12 +208,12 @@ async fn reports_only_pongs_that_answer_a_requested_ping() {
     }
     client.send(b"still here").await;
     assert!(matches!(harness.next().await, AgentsCall::Received(..)), "that was no answer");
-    assert_eq!(client.message().await, "re: still here", "and one ping is enough for two who ask");
+    assert_eq!(client.message().await, "re: still here", "two requests cause one ping");
     client.frame(0x8a, &payload).await;
     assert!(matches!(harness.next().await, AgentsCall::Pong));
     client.frame(0x8a, &payload).await;
     connection.ping();
-    assert_eq!(client.receive().await, Frame::Ping(payload.clone()), "asked anew");
+    assert_eq!(client.receive().await, Frame::Ping(payload.clone()), "a new ping");
     client.frame(0x8a, &payload).await;
     assert!(matches!(harness.next().await, AgentsCall::Pong), "once for each");
     connection.close(CloseReason::Draining);

@@ -164,7 +164,7 @@ fn message_size_limit_applies_to_all_frames_together() {
         assert_eq!(decode(100, [&over[..]]), Err(StoreError::TooLarge(100).into()));
     }
     let two = [frame(0x82, &[1; 100]), frame(0x82, &[1; 100])].concat();
-    assert_eq!(decode(100, [&two[..]]).map(|events| events.len()), Ok(2), "each for itself");
+    assert_eq!(decode(100, [&two[..]]).map(|events| events.len()), Ok(2), "each has its own limit");
 }
 
 #[test]
