@@ -90,8 +90,10 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         reconcile: fn(Arc<K>, Arc<C>) -> F,
         context: &Arc<C>,
     ) {
-        let states = Arc::clone(&self.states);
-        let affected = self.changes().map(move |changed| {
+        let (states, store) = (Arc::clone(&self.states), self.store.clone());
+        let affected = BroadcastStream::new(self.changes.subscribe()).map(move |changed| {
+            // The controller has missed changes, and one of them may be a new object.
+            let Ok(changed) = changed else { return store.state().iter().map(|it| ObjectKey::of(&**it)).collect() };
             let (states, tracks) = (states.lock(), |inputs: &&InputSnapshot| inputs.tracked.contains_key(&changed));
             let readers = states.values().filter_map(|state| state.inputs.as_ref()).filter(tracks);
             let itself = (changed.0 == K::kind(&())).then_some(&changed.1);
@@ -110,10 +112,6 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
                 self.states.lock().remove(&ObjectKey::new(namespace.unwrap_or_default(), name));
             }
         }
-    }
-
-    fn changes(&self) -> impl Stream<Item = InputKey> + use<K, R> {
-        BroadcastStream::new(self.changes.subscribe()).flat_map(stream::iter)
     }
 
     fn retry(&self, object: &ObjectKey, error: &ReconcileError) -> Action {
@@ -189,7 +187,7 @@ impl<R: Send + Sync + 'static> ReconciledObjects<AgentFleet, R> {
     /// Returns the objects of a kind that a fleet names, whenever the fleet changes.
     pub fn named_objects<K: FleetInput>(&self) -> impl Stream<Item = Vec<ObjectKey>> + use<K, R> {
         let store = self.store.clone();
-        self.changes().map(move |(kind, key)| {
+        BroadcastStream::new(self.changes.subscribe()).flat_map(stream::iter).map(move |(kind, key)| {
             let fleet = store.get(&object_ref(&key)).filter(|_| kind == AgentFleet::kind(&()));
             let names = fleet.iter().flat_map(|fleet| K::named_by(&fleet.spec));
             names.map(|name| ObjectKey::new(&key.namespace, name)).collect()

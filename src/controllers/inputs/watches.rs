@@ -17,7 +17,7 @@ use tokio::{sync::broadcast, task::JoinSet};
 
 use crate::kubernetes::{ObjectCache, ObjectChange, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config};
 
-/// The number of changes that a controller may fall behind. It finds older changes with its next resync.
+/// The number of changes that a controller may fall behind. Beyond that, it reconciles all its objects.
 const CHANGE_CAPACITY: usize = 4_096;
 
 /// A namespaced kind that the leader can watch.

@@ -185,3 +185,12 @@ async fn cleanup_removes_deleted_fleet_label_from_disconnected_agents() {
     assert_eq!(agent["metadata"]["labels"], json!({"team": "shop"}));
     assert_eq!((&agent["status"]["fleet"], &agent["status"]["lastFleet"]), (&Value::Null, &json!("edge")));
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_object_is_reconciled_during_a_flood_of_other_changes() {
+    let world = World::start();
+    world.run_for(SECOND).await;
+    world.apply(BASE, inline(1));
+    (0..10_000).for_each(|_| world.apply(TOKEN, token("flood")));
+    assert_eq!(world.run_for(2 * SECOND).await, ["PATCH remoteconfigs/base/status"]);
+}
