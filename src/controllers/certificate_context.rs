@@ -45,8 +45,9 @@ pub struct CertificateContext {
     pub metrics: CertificateMetrics,
     /// The CA that signs. `None` until it is stored and published, and while its Secret is invalid.
     pub ca: watch::Sender<Option<Arc<SigningCa>>>,
-    /// Tells the CA's controller that the revocation list lacks a certificate.
-    pub list_outdated: watch::Sender<()>,
+    /// Tells the CA's controller that the revocation list lacks a certificate. `false` until the current leader first
+    /// sends this, so that a new leader also adds the finalizer before it updates the list.
+    pub list_outdated: watch::Sender<bool>,
     /// What users must fix. The fleets show it in their conditions.
     pub findings: watch::Sender<Findings>,
 }

@@ -56,9 +56,9 @@ impl RevocationPlanner<'_> {
         CertificatePlan { steps, look_again: (!is_listed).then(|| saturating_add(self.now, FULL_LIST_INTERVAL)) }
     }
 
-    /// Returns the entries that the list lacks for all revoked agents. Returns none until the Secrets are known.
+    /// Returns the entries that the list lacks for all revoked agents. Returns none until a plan has asked for one.
     pub(in crate::controllers) fn all_missing_entries(&self, context: &CertificateContext) -> Vec<Revocation> {
-        let agents = revoked_agents(context).into_iter().filter(|_| context.certificates.is_synced());
+        let agents = revoked_agents(context).into_iter().filter(|_| *context.list_outdated.borrow());
         agents.flat_map(|agent| self.missing_entries(&ObservedCertificates::read(&agent, context))).collect()
     }
 

@@ -57,6 +57,7 @@ enum CaReconcileError {
 pub(in crate::controllers) async fn run(context: &CertificateContext) {
     // Another leader may have replaced the CA since this replica was the leader.
     context.ca.send_replace(None);
+    context.list_outdated.send_replace(false);
     let key = |name| ObjectKey::new(&context.namespace, name);
     let triggers = stream::select_all([
         context.watches.watch_object::<Secret>(&key(CA_NAME)).map(drop).boxed(),
@@ -64,7 +65,7 @@ pub(in crate::controllers) async fn run(context: &CertificateContext) {
         // The trust store watches the ConfigMaps.
         WatchStream::new(context.trust.subscribe_to_changes()).map(drop).boxed(),
         WatchStream::new(context.named_cas.clone()).map(drop).boxed(),
-        WatchStream::new(context.list_outdated.subscribe()).boxed(),
+        WatchStream::new(context.list_outdated.subscribe()).map(drop).boxed(),
     ]);
     let reconciler = &CaReconciler { context, requests: ApiRequests::new(WRITE_LIMITS) };
     let reconcile = |()| async move {

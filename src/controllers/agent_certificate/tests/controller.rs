@@ -452,3 +452,15 @@ async fn agents_get_certificates_as_soon_as_their_fleet_issues_them() {
     bench.set(&resources_of([]));
     bench.until("the agent has a certificate", |bench| bench.issued(&uid(1)) == 1).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_leader_adds_the_finalizer_before_it_updates_the_list() {
+    let server = ApiServer::new();
+    let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
+    bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
+    drop(bench);
+    server.crash_at(None);
+    let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Revoked, KeyOrigin::Operator)]));
+    bench.until("the revocation is complete", |_| server.writes().len() == 4).await;
+    assert!(server.writes()[0].starts_with("PATCH"), "{:?}", server.writes());
+}
