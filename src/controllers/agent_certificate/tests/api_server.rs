@@ -169,7 +169,7 @@ impl ApiServer {
         let selector = target.query.get("fieldSelector").cloned().unwrap_or_default();
         let (server, resource, namespace) = (self.clone(), target.resource.clone(), target.namespace.clone());
         let grown = self.grown.subscribe();
-        let frames = stream::unfold((from, grown), move |(from, mut grown)| {
+        let frames = stream::unfold((from, grown), move |(mut from, mut grown)| {
             let (server, resource, namespace) = (server.clone(), resource.clone(), namespace.clone());
             let selector = selector.clone();
             async move {
@@ -177,10 +177,9 @@ impl ApiServer {
                     grown.mark_unchanged();
                     let (version, text) = {
                         let state = server.state();
-                        let news = state.log.iter().filter(|(version, kind, event)| {
-                            *version > from
-                                && *kind == resource
-                                && fits(&event["object"], namespace.as_deref(), &selector)
+                        let seen = state.log.partition_point(|(version, ..)| *version <= from);
+                        let news = state.log[seen..].iter().filter(|(_, kind, event)| {
+                            *kind == resource && fits(&event["object"], namespace.as_deref(), &selector)
                         });
                         let text = news.fold(String::new(), |text, (_, _, event)| text + &event.to_string() + "\n");
                         (state.version, text)
@@ -188,6 +187,7 @@ impl ApiServer {
                     if !text.is_empty() {
                         return Some((Ok(Frame::data(Bytes::from(text))), (version, grown)));
                     }
+                    from = version;
                     grown.changed().await.ok()?;
                 }
             }
