@@ -236,14 +236,9 @@ impl FrozenConnectionSettings {
     }
 }
 
-/// Error returned when a spec is incomplete. The validation rules of the CRD reject all these cases, but an object may
-/// be older than the rules.
-#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("{0}")]
-pub struct IncompleteSpec(String);
-
-/// Copies all settings from the spec and fills in defaults.
-pub fn to_revision_settings(name: &str, spec: &OpampConnection) -> Result<FrozenConnectionSettings, IncompleteSpec> {
+/// Copies all settings from the spec and fills in defaults. Returns a message if the spec is incomplete. The CRD
+/// rejects such a spec, but an object may be older than its rules.
+pub fn to_revision_settings(name: &str, spec: &OpampConnection) -> Result<FrozenConnectionSettings, String> {
     let proxy = spec.proxy.as_ref().map(|proxy| {
         headers(&proxy.connect_headers).map(|connect_headers| FrozenProxy { url: proxy.url.clone(), connect_headers })
     });
@@ -258,7 +253,7 @@ pub fn to_revision_settings(name: &str, spec: &OpampConnection) -> Result<Frozen
     })
 }
 
-fn headers(headers: &[SettingsHeader]) -> Result<Vec<FrozenHeader>, IncompleteSpec> {
+fn headers(headers: &[SettingsHeader]) -> Result<Vec<FrozenHeader>, String> {
     let header = |SettingsHeader { name, value, value_from }: &SettingsHeader| {
         let value = match (value, value_from) {
             (_, Some(source)) => {
@@ -266,29 +261,27 @@ fn headers(headers: &[SettingsHeader]) -> Result<Vec<FrozenHeader>, IncompleteSp
                 HeaderValue::Reference(CredentialReference::secret(&key.name, &key.key))
             }
             (Some(value), None) => HeaderValue::Literal(value.clone()),
-            (None, None) => return Err(IncompleteSpec(format!("header {name} has neither value nor valueFrom"))),
+            (None, None) => return Err(format!("header {name} has neither value nor valueFrom")),
         };
         Ok(FrozenHeader { name: name.clone(), value })
     };
     headers.iter().map(header).collect()
 }
 
-fn certificate(certificate: &ClientCertificate) -> Result<FrozenCertificate, IncompleteSpec> {
+fn certificate(certificate: &ClientCertificate) -> Result<FrozenCertificate, String> {
     match (certificate.source, &certificate.secret_ref) {
         (CertificateSource::None, _) => Ok(FrozenCertificate::None),
         (CertificateSource::Issued, _) => Ok(FrozenCertificate::Issued),
         (CertificateSource::Secret, Some(secret)) => Ok(FrozenCertificate::Secret(secret.name.clone())),
-        (CertificateSource::Secret, None) => {
-            Err(IncompleteSpec("the certificate source is Secret, but secretRef is missing".into()))
-        }
+        (CertificateSource::Secret, None) => Err("the certificate source is Secret, but secretRef is missing".into()),
     }
 }
 
-fn tls(tls: &TlsSettings) -> Result<FrozenTls, IncompleteSpec> {
+fn tls(tls: &TlsSettings) -> Result<FrozenTls, String> {
     let TlsSettings { ca_from, system_cas, min_version, max_version, cipher_suites, insecure_skip_verify } = tls;
     let authorities = ca_from.as_ref().map(|source| {
         CredentialReference::of(source.config_map_key_ref.as_ref(), source.secret_key_ref.as_ref())
-            .ok_or_else(|| IncompleteSpec("caFrom has neither configMapKeyRef nor secretKeyRef".into()))
+            .ok_or("caFrom has neither configMapKeyRef nor secretKeyRef")
     });
     let default = if ca_from.is_some() { SystemCas::Ignored } else { SystemCas::Trusted };
     let version = |version: TlsVersion| version.as_str().to_owned();
@@ -308,7 +301,7 @@ mod tests {
 
     use super::*;
 
-    fn frozen(spec: Value) -> Result<FrozenConnectionSettings, IncompleteSpec> {
+    fn frozen(spec: Value) -> Result<FrozenConnectionSettings, String> {
         to_revision_settings("edge", &serde_json::from_value(spec).expect("a spec"))
     }
 
@@ -393,7 +386,7 @@ mod tests {
         ] {
             let mut spec = json!({"endpoint": "wss://a"});
             spec.as_object_mut().expect("an object").extend(fields.as_object().expect("an object").clone());
-            assert_eq!(frozen(spec), Err(IncompleteSpec(expected.into())));
+            assert_eq!(frozen(spec), Err(expected.into()));
         }
     }
 }

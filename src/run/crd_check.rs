@@ -7,10 +7,8 @@ use kube::{Client, Resource as _};
 use tokio::time::timeout;
 
 use crate::{
-    api::{
-        agent::Agent, agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig,
-    },
-    kubernetes::describe,
+    api::{agent_fleet::AgentFleet, crds},
+    kubernetes::RequestError,
 };
 
 /// Timeout of the request. A server that does not answer in time is treated as unavailable.
@@ -20,19 +18,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// error if the API server does not answer: the watches wait for it.
 pub async fn check_installed(client: &Client) -> anyhow::Result<()> {
     let version = AgentFleet::api_version(&());
-    let installed = match timeout(REQUEST_TIMEOUT, client.list_api_group_resources(&version)).await {
-        Ok(Ok(definitions)) => definitions.resources,
-        Ok(Err(kube::Error::Api(status))) if status.code == 404 => Vec::new(),
-        Ok(Err(error)) => {
-            tracing::warn!(error = describe(&error), "the API server does not respond yet; waiting for it");
-            return Ok(());
-        }
-        Err(_) => {
-            tracing::warn!("the API server does not respond yet; waiting for it");
+    let response = timeout(REQUEST_TIMEOUT, client.list_api_group_resources(&version)).await;
+    let installed = match response.map_or(Err(RequestError::NoAnswer), |result| Ok(result?)) {
+        Ok(definitions) => definitions.resources,
+        Err(RequestError::NotFound) => Vec::new(),
+        Err(error) => {
+            tracing::warn!(%error, "the API server does not respond yet; waiting for it");
             return Ok(());
         }
     };
-    for kind in [AgentFleet::kind(&()), RemoteConfig::kind(&()), ConnectionSettings::kind(&()), Agent::kind(&())] {
+    for kind in crds::all().into_iter().map(|definition| definition.spec.names.kind) {
         ensure!(
             installed.iter().any(|definition| definition.kind == kind),
             "the custom resource definition of {kind} is missing; install the definitions with: opamp-operator crds | kubectl apply --server-side -f -"

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
-use kube::{Api, ResourceExt as _, runtime::watcher::Event};
+use kube::ResourceExt as _;
 use opamp_server::{ListenerMetrics, ServerCertificate};
 
-use crate::kubernetes::{ObjectKey, WatchClient, watch_config};
+use crate::kubernetes::{ObjectKey, WatchClient};
 
 const CERTIFICATE: &str = "tls.crt";
 const KEY: &str = "tls.key";
@@ -32,32 +32,23 @@ impl ListenerCertificate {
 
     /// Watches the Secret forever. Reads no other Secret.
     pub async fn run(mut self, watches: WatchClient) {
-        let api: Api<Secret> = Api::namespaced(watches.client().clone(), &self.secret.namespace);
-        let config = watch_config().fields(&format!("metadata.name={}", self.secret.name));
-        let mut events = watches.watch(api, config);
-        while let Some(event) = events.next().await {
-            if let Some(event) = event {
-                self.handle_event(event, Timestamp::now());
-            }
+        let mut states = watches.watch_object(&self.secret);
+        while let Some(secret) = states.next().await {
+            self.update(secret, Timestamp::now());
         }
     }
 
-    fn handle_event(&mut self, event: Event<Secret>, now: Timestamp) {
-        match event {
-            Event::Init => {}
-            Event::InitApply(secret) | Event::Apply(secret) => self.load(&secret, now),
-            Event::InitDone if self.version.is_some() || self.server_certificate.not_after().is_some() => {}
-            Event::InitDone => tracing::warn!(
+    fn update(&mut self, secret: Option<Secret>, now: Timestamp) {
+        match secret {
+            Some(secret) => self.load(&secret, now),
+            None if self.server_certificate.not_after().is_some() => tracing::warn!(
+                secret = %self.secret,
+                "the Secret with the listener's certificate was deleted; using the loaded certificate until this replica stops"
+            ),
+            None => tracing::warn!(
                 secret = %self.secret,
                 "the Secret with the listener's certificate does not exist, so no agents are served yet. With --tls-secret, create this Secret with the type kubernetes.io/tls. Otherwise the leader creates it within seconds"
             ),
-            Event::Delete(_) => {
-                self.version = None;
-                tracing::warn!(
-                    secret = %self.secret,
-                    "the Secret with the listener's certificate was deleted; using the loaded certificate until this replica stops"
-                );
-            }
         }
     }
 
@@ -121,7 +112,7 @@ mod tests {
         let mut listener =
             ListenerCertificate::new(ObjectKey::new("opamp-system", "tls"), Arc::default(), ListenerMetrics::default());
         let good = secret("1", &[(CERTIFICATE, &certificate), (KEY, &key)]);
-        listener.handle_event(Event::InitApply(good.clone()), now());
+        listener.update(Some(good), now());
         let until = listener.server_certificate.not_after();
         assert_eq!(until, Some("2040-01-01T00:00:00Z".parse().unwrap()));
         let bad = [
@@ -131,14 +122,14 @@ mod tests {
             ("nothing in it", secret("5", &[])),
         ];
         for (index, (case, secret)) in (1..).zip(bad) {
-            listener.handle_event(Event::Apply(secret.clone()), now());
-            listener.handle_event(Event::InitApply(secret), now());
+            listener.update(Some(secret.clone()), now());
+            listener.update(Some(secret), now());
             assert_eq!(listener.server_certificate.not_after(), until, "{case}");
             assert_eq!(listener.metrics.server_certificate_failures.get(), index, "{case}: reported once");
         }
-        listener.handle_event(Event::Delete(good), now());
-        assert_eq!(listener.server_certificate.not_after(), until, "it is shown until the replica ends");
-        listener.handle_event(Event::Apply(secret("6", &[(CERTIFICATE, &other), (KEY, &other_key)])), now());
+        listener.update(None, now());
+        assert_eq!(listener.server_certificate.not_after(), until, "it is used until the replica stops");
+        listener.update(Some(secret("6", &[(CERTIFICATE, &other), (KEY, &other_key)])), now());
         assert_eq!(listener.server_certificate.not_after(), Some("2041-01-01T00:00:00Z".parse().unwrap()));
         let seconds: Timestamp = "2041-01-01T00:00:00Z".parse().unwrap();
         assert_eq!(listener.metrics.server_certificate_not_after.get(), seconds.as_second());

@@ -100,7 +100,8 @@ impl Operator {
         let server = (settings.server_limits()?, opamp_server::ListenerMetrics::register(&mut registry));
         let metrics = registry.sub_registry_with_prefix(PREFIX);
         settings.register_metrics(metrics);
-        let election_metrics = leases::LeaderElectionMetrics::register(metrics);
+        let (client, namespace, holder) = (&settings.client, &settings.namespace, &settings.holder);
+        let (election, leading) = Election::new(client.clone(), namespace, holder.clone(), metrics);
         let context = Arc::new(serving.controllers(&settings, metrics));
         let readiness = Readiness::default();
         ["agents", "fleets", "credentials", "listener"].into_iter().for_each(|part| readiness.mark_missing(part));
@@ -121,14 +122,12 @@ impl Operator {
             background.push(OperatorTask::start_future("certificate of the listener", &alarm, run));
             certificate
         });
-        let (client, namespace, holder) = (&settings.client, &settings.namespace, &settings.holder);
         if settings.scope == Scope::All {
             let others = leases::warn_of_others(client.clone(), namespace.clone());
             background.push(OperatorTask::start_future("search for other operators", &alarm, others));
         }
         let lease = ReplicaLease::new(client.clone(), namespace, holder.clone());
         background.push(OperatorTask::start("heartbeat", &alarm, |stop| lease.run(stop)));
-        let (election, leading) = Election::new(client.clone(), namespace, holder.clone(), election_metrics);
         let election = OperatorTask::start("election", &alarm, |stop| election.run(stop));
         let controllers = OperatorTask::start_future("controllers", &alarm, controllers::run(context, leading));
         let leader_tasks = [controllers, election];

@@ -14,10 +14,7 @@ use crate::{
     certificates::server_names::server_names,
     command_line::{RunArguments, anonymous_namespaces, replica_name},
     fleets::Policy,
-    kubernetes::{
-        ObjectKey, RateLimits, Scope, WatchClient, client_without_retry,
-        leases::{HolderIdentity, Incarnation},
-    },
+    kubernetes::{ObjectKey, RateLimits, Scope, WatchClient, client_without_retry, leases::HolderIdentity},
     revisions::revision::SecretContent,
 };
 
@@ -80,7 +77,7 @@ impl OperatorSettings {
                 served.remove(namespace);
             }
         }
-        let holder = HolderIdentity { replica, incarnation: Incarnation::random() };
+        let holder = HolderIdentity::generate(&replica);
         Ok(Self { arguments, client, watches, namespace, scope, skipped_namespaces: forbidden.len(), holder })
     }
 
@@ -165,7 +162,7 @@ impl OperatorSettings {
 
     /// Returns the owner of the status of agents that are connected to this replica.
     pub fn owner(&self) -> Owner {
-        Owner { replica: self.holder.replica.clone(), incarnation: self.holder.incarnation.to_string() }
+        Owner { replica: self.holder.replica.clone(), incarnation: self.holder.incarnation.clone() }
     }
 
     /// Returns the settings of the bridge.

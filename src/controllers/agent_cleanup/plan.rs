@@ -20,7 +20,7 @@ use crate::{
     fleets::{Catalog, FleetEntry, fleet::Offering},
     kubernetes::{
         ObjectKey,
-        leases::{HolderIdentity, Incarnation, ReplicaLiveness},
+        leases::{HolderIdentity, ReplicaLiveness},
     },
 };
 
@@ -141,9 +141,7 @@ impl CleanupPlanner {
     /// Removes the tasks for objects that are skipped after a refused request.
     pub fn skip_refused(&mut self, tasks: &mut Vec<CleanupTask>, now: Instant) {
         self.skipped_until.retain(|_, until| now < *until);
-        if !self.skipped_until.is_empty() {
-            tasks.retain(|task| !self.skipped_until.contains_key(&task.object()));
-        }
+        tasks.retain(|task| !self.skipped_until.contains_key(&task.object()));
     }
 
     /// Records that an object needs no further update.
@@ -195,10 +193,7 @@ fn has_unapplied_decision(agent: &AgentSummary) -> bool {
 
 fn owner(agent: &Arc<AgentSummary>) -> Option<HolderIdentity> {
     let connection = agent.connection.as_ref()?;
-    Some(HolderIdentity {
-        replica: (*connection.replica).into(),
-        incarnation: Incarnation::from_text(&*connection.incarnation),
-    })
+    Some(HolderIdentity::new(&connection.replica, &connection.incarnation))
 }
 
 #[cfg(test)]

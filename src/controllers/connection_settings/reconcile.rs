@@ -27,7 +27,7 @@ async fn reconcile(settings: Arc<ConnectionSettings>, context: Arc<LeaderContext
     let frozen = to_revision_settings(&inputs.object.name, &settings.spec.opamp);
     let find_faults = move |references: &_| match frozen {
         Ok(frozen) => validate(&frozen, references),
-        Err(incomplete) => vec![(ConnectionSettingsReason::InvalidReference, incomplete.to_string())],
+        Err(incomplete) => vec![(ConnectionSettingsReason::InvalidReference, incomplete)],
     };
     let faults = context.connection_settings.compute(&inputs, find_faults).await?;
     let fleets: Vec<String> = fleets.iter().map(|fleet| fleet.name_any()).collect();

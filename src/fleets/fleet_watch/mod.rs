@@ -262,17 +262,8 @@ impl FleetWatcher {
 
     fn read_fleet(&self, key: ObjectKey) -> impl Future<Output = Option<AgentFleet>> + Send + use<> {
         let fleets = Api::<AgentFleet>::namespaced(self.watches.client().clone(), &key.namespace);
-        async move {
-            let fleet = timeout(READ_TIMEOUT, fleets.get(&key.name)).await.ok().and_then(Result::ok);
-            if fleet.is_none() {
-                tracing::debug!(
-                    namespace = key.namespace,
-                    fleet = key.name,
-                    "cannot refresh AgentFleet; waiting for the watch instead"
-                );
-            }
-            fleet
-        }
+        // After a failure, the watch delivers the new state, and logs an outage.
+        async move { timeout(READ_TIMEOUT, fleets.get(&key.name)).await.ok()?.ok() }
     }
 
     fn publish(&mut self) {

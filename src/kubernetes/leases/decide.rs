@@ -63,7 +63,6 @@ pub fn decide(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kubernetes::leases::Incarnation;
 
     #[test]
     fn lease_is_taken_if_it_is_free_expired_or_from_an_earlier_run() {
@@ -71,7 +70,7 @@ mod tests {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let (held, other) = (LeaseOwnership::Held, LeaseOwnership::HeldByOther { until: after(10) });
-        let me = HolderIdentity { replica: "replica-0".into(), incarnation: Incarnation::from_text("1111111111") };
+        let me = HolderIdentity::new("replica-0", "1111111111");
         for (case, holder, history, now, expected) in [
             ("no holder", None, NeverHeld, after(0), held),
             ("released", Some(""), NeverHeld, after(0), held),

@@ -2,48 +2,33 @@
 
 use std::fmt;
 
-use rand::RngExt as _;
-
-/// Identifies one run of a process by 10 random hex digits. A replica that restarts keeps its name but gets a new
-/// incarnation.
-#[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub struct Incarnation(String);
-
-impl Incarnation {
-    /// Creates the incarnation of a process that starts.
-    #[must_use]
-    pub fn random() -> Self {
-        Self(format!("{:010x}", rand::rng().random::<u64>() >> 24))
-    }
-
-    /// Wraps an incarnation that was read from an object. It is only compared, never validated.
-    #[must_use]
-    pub fn from_text(text: impl Into<String>) -> Self {
-        Self(text.into())
-    }
-}
-
-impl fmt::Display for Incarnation {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.0)
-    }
-}
-
 /// One incarnation of a replica.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct HolderIdentity {
     /// The name of the replica, which stays the same after a restart.
     pub replica: String,
     /// The incarnation, which changes with each restart.
-    pub incarnation: Incarnation,
+    pub incarnation: String,
 }
 
 impl HolderIdentity {
+    /// Creates the identity that an object names.
+    #[must_use]
+    pub fn new(replica: &str, incarnation: &str) -> Self {
+        Self { replica: replica.into(), incarnation: incarnation.into() }
+    }
+
+    /// Creates the identity of a process that starts. Its incarnation has 10 random hexadecimal digits.
+    #[must_use]
+    pub fn generate(replica: &str) -> Self {
+        Self::new(replica, &format!("{:010x}", rand::random::<u64>() >> 24))
+    }
+
     /// Reads the field `holderIdentity`. Returns `None` if it is not in the format that this type writes.
     #[must_use]
     pub fn parse(identity: &str) -> Option<Self> {
         let (replica, incarnation) = identity.rsplit_once('_')?;
-        Some(Self { replica: replica.into(), incarnation: Incarnation::from_text(incarnation) })
+        Some(Self::new(replica, incarnation))
     }
 }
 
@@ -60,15 +45,15 @@ mod tests {
 
     #[test]
     fn an_incarnation_has_ten_hexadecimal_digits() {
-        let incarnation = Incarnation::random();
-        assert_eq!(incarnation.0.len(), 10);
-        assert!(incarnation.0.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        let incarnation = HolderIdentity::generate("replica-0").incarnation;
+        assert_eq!(incarnation.len(), 10);
+        assert!(incarnation.bytes().all(|byte| byte.is_ascii_hexdigit()));
     }
 
     #[test]
     fn holder_identity_round_trips_through_text() {
         for replica in ["opamp-operator-0", "host_with_underscores", ""] {
-            let holder = HolderIdentity { replica: replica.into(), incarnation: Incarnation::from_text("0123456789") };
+            let holder = HolderIdentity::new(replica, "0123456789");
             assert_eq!(HolderIdentity::parse(&holder.to_string()), Some(holder));
         }
         assert_eq!(HolderIdentity::parse("another-format"), None);

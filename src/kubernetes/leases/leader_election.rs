@@ -36,26 +36,11 @@ pub enum Leadership {
     No,
 }
 
-/// Metrics of the leader election.
-#[derive(Clone, Debug, Default)]
-pub struct LeaderElectionMetrics {
-    leading: Gauge,
-}
-
-impl LeaderElectionMetrics {
-    /// Creates and registers the metrics.
-    pub fn register(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
-        registry.register("leading", "1 if this replica is the leader, otherwise 0", metrics.leading.clone());
-        metrics
-    }
-}
-
 /// A candidate in the leader election.
 pub struct Election {
     lock: LeaseLock,
     leading: watch::Sender<Leadership>,
-    metrics: LeaderElectionMetrics,
+    gauge: Gauge,
     /// When this replica stops leading unless it renews the Lease. `None` if it does not lead.
     deadline: Option<Instant>,
 }
@@ -68,12 +53,14 @@ impl Election {
         client: Client,
         namespace: &str,
         me: HolderIdentity,
-        metrics: LeaderElectionMetrics,
+        registry: &mut Registry,
     ) -> (Self, watch::Receiver<Leadership>) {
         let (leading, receiver) = watch::channel(Leadership::No);
         let api: Api<Lease> = Api::namespaced(client, namespace);
         let lock = LeaseLock::new(api, LEADER_LEASE.into(), me, BTreeMap::new());
-        (Self { lock, leading, metrics, deadline: None }, receiver)
+        let gauge = Gauge::default();
+        registry.register("leading", "1 if this replica is the leader, otherwise 0", gauge.clone());
+        (Self { lock, leading, gauge, deadline: None }, receiver)
     }
 
     /// Takes part in the election until `shutdown`, then deletes the Lease. Stop the controllers first, so that no two
@@ -118,7 +105,7 @@ impl Election {
     }
 
     fn set_leading(&self, now: Leadership) {
-        self.metrics.leading.set(i64::from(now == Leadership::Yes));
+        self.gauge.set(i64::from(now == Leadership::Yes));
         if self.leading.send_replace(now) != now {
             match now {
                 Leadership::Yes => tracing::info!("this replica is the leader"),

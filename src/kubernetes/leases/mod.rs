@@ -20,7 +20,7 @@ pub mod replica_liveness;
 mod tests;
 
 pub use heartbeat::ReplicaLease;
-pub use holder_identity::{HolderIdentity, Incarnation};
-pub use leader_election::{Election, LeaderElectionMetrics, Leadership};
+pub use holder_identity::HolderIdentity;
+pub use leader_election::{Election, Leadership};
 pub use other_operators::warn_of_others;
 pub use replica_liveness::ReplicaLiveness;

@@ -99,10 +99,9 @@ mod tests {
     use k8s_openapi::api::coordination::v1::LeaseSpec;
 
     use super::*;
-    use crate::kubernetes::leases::Incarnation;
 
     fn holder(replica: &str, incarnation: &str) -> HolderIdentity {
-        HolderIdentity { replica: replica.into(), incarnation: Incarnation::from_text(incarnation) }
+        HolderIdentity::new(replica, incarnation)
     }
 
     fn lease(holder: &HolderIdentity, version: &str) -> Lease {

@@ -7,12 +7,13 @@ use http::{Method, Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use kube::{Api, Client, client::Body};
 use parking_lot::{Mutex, MutexGuard};
+use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 use tokio::{sync::watch, task::JoinHandle, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Election, HolderIdentity, Incarnation, LeaderElectionMetrics, Leadership, ReplicaLease,
+    Election, HolderIdentity, Leadership, ReplicaLease,
     decide::{LEASE_DURATION, LeaseOwnership},
     leader_election::LEADER_LEASE,
     lease_lock::LeaseLock,
@@ -132,8 +133,8 @@ struct Candidate {
 
 impl Candidate {
     fn of(server: &ApiServer, replica: &str, incarnation: &str) -> Self {
-        let me = HolderIdentity { replica: replica.into(), incarnation: Incarnation::from_text(incarnation) };
-        let (election, leading) = Election::new(server.client(), "opamp-system", me, LeaderElectionMetrics::default());
+        let me = HolderIdentity::new(replica, incarnation);
+        let (election, leading) = Election::new(server.client(), "opamp-system", me, &mut Registry::default());
         let shutdown = CancellationToken::new();
         Self { leading, task: tokio::spawn(election.run(shutdown.clone())), shutdown }
     }
@@ -232,7 +233,7 @@ async fn leader_stops_at_the_deadline_during_a_pending_renewal() {
 async fn lease_expiry_counts_from_the_response_that_contained_the_lease() {
     let server = ApiServer::default();
     let lock = |replica: &str| {
-        let me = HolderIdentity { replica: replica.into(), incarnation: Incarnation::from_text("1111111111") };
+        let me = HolderIdentity::new(replica, "1111111111");
         LeaseLock::new(Api::namespaced(server.client(), "opamp-system"), LEADER_LEASE.into(), me, BTreeMap::new())
     };
     assert_eq!(lock("replica-0").step().await.expect("an answer"), LeaseOwnership::Held);
@@ -268,7 +269,7 @@ async fn leader_stops_when_another_holder_is_in_the_lease() {
 #[tokio::test(start_paused = true)]
 async fn replica_lease_has_its_label_and_is_deleted_at_shutdown() {
     let server = ApiServer::default();
-    let me = HolderIdentity { replica: "replica-0".into(), incarnation: Incarnation::from_text("1111111111") };
+    let me = HolderIdentity::new("replica-0", "1111111111");
     let shutdown = CancellationToken::new();
     let lease = ReplicaLease::new(server.client(), "opamp-system", me);
     let task = tokio::spawn(lease.run(shutdown.clone()));

@@ -20,7 +20,7 @@ use crate::{
         identity::Identity,
     },
     fleets::{Assignment, AssignmentInput, Catalog, EnrollingClient},
-    kubernetes::leases::{HolderIdentity, Incarnation},
+    kubernetes::leases::HolderIdentity,
 };
 
 /// Returns the status that the leader writes for an agent, or `None` while a replica owns the status.
@@ -58,10 +58,7 @@ fn status_without_session(
     now: Timestamp,
 ) -> Option<AgentStatus> {
     let connection = previous.connection.as_ref()?;
-    let owner = HolderIdentity {
-        replica: connection.replica.clone(),
-        incarnation: Incarnation::from_text(connection.incarnation.as_str()),
-    };
+    let owner = HolderIdentity::new(&connection.replica, &connection.incarnation);
     if disconnected::is_handed_over(previous) {
         Some(previous.clone())
     } else {
