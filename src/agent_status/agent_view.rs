@@ -5,11 +5,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use jiff::Timestamp;
-use opamp::{
-    InstanceUid,
-    offers::{ConfigHash, ConnectionSettingsHash},
-    reports::AgentRecord,
-};
+use opamp::{InstanceUid, offers::OfferHash, reports::AgentRecord};
 
 use crate::{
     agent_status::agent_summary::Acceptance,
@@ -40,7 +36,7 @@ pub struct AgentView {
     /// The connection settings that the fleet offers to the agent.
     pub connection_settings: ConnectionSettingsView,
     /// The settings that the agent has probably applied, if it does not report the status of connection settings.
-    pub assumed_connection_settings: Option<ConnectionSettingsHash>,
+    pub assumed_connection_settings: Option<OfferHash>,
     /// The certificate that the fleet's connection settings request for the agent.
     pub issued_certificate: IssuedCertificateView,
     /// The agent's connection and whether it is still open.
@@ -93,7 +89,7 @@ pub enum FleetOfferView {
         /// The revision.
         revision: RevisionView,
         /// The hash of the configuration. `None` if the revision has no configuration for this agent.
-        remote_config: Option<ConfigHash>,
+        remote_config: Option<OfferHash>,
     },
     /// Nothing: a template fails for the agent's attributes. The agent keeps its configuration.
     TemplateFailed {
@@ -132,7 +128,7 @@ pub enum ConnectionSettingsView {
     /// No settings.
     Nothing,
     /// The settings with this hash.
-    Offered(ConnectionSettingsHash),
+    Offered(OfferHash),
     /// No settings for now, for this reason.
     Withheld(String),
 }
@@ -255,8 +251,8 @@ pub(super) mod tests {
 
     pub(in crate::agent_status) const MORNING: Timestamp = Timestamp::constant(1_800_000_000, 0);
 
-    pub(in crate::agent_status) fn offered() -> ConfigHash {
-        ConfigHash::of(b"what the fleet offers")
+    pub(in crate::agent_status) fn offered() -> OfferHash {
+        OfferHash::of(b"what the fleet offers")
     }
 
     pub(in crate::agent_status) fn capabilities(bits: &[Capability]) -> CapabilitySet {

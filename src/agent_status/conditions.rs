@@ -3,7 +3,8 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use opamp::{
     messages::AgentCapabilities as Capability,
-    reports::{AgentRecord, OfferState},
+    offers::{OfferKind, OfferState},
+    reports::AgentRecord,
     text::{ERROR_LIMIT, shorten},
 };
 
@@ -147,8 +148,8 @@ fn config_applied(view: &AgentView, record: &AgentRecord) -> (AgentReason, Strin
 
 /// Returns the result of the offered configuration. Ignores reports about any other configuration.
 pub(super) fn offer_result(record: &AgentRecord, offered: &[u8]) -> (AgentReason, String) {
-    let report = record.remote_config.as_ref().filter(|report| report.hash == offered);
-    let failed = record.failed_config.as_ref().filter(|failed| failed.hash == offered);
+    let report = record.offers[OfferKind::RemoteConfig].report.as_deref().filter(|report| report.hash == offered);
+    let failed = record.offers[OfferKind::RemoteConfig].failed.as_deref().filter(|failed| failed.hash == offered);
     match report.map(|report| (report.state, &report.error)) {
         Some((OfferState::Applied, _)) => (AgentReason::Applied, String::new()),
         Some((OfferState::Failed, error)) => (AgentReason::ConfigFailed, error_or_default(error)),
@@ -181,7 +182,10 @@ fn error_or_default(error: &str) -> String {
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use opamp::reports::{FailedOffer, Health, OfferReport, UnhealthyComponent};
+    use opamp::{
+        offers::{FailedOffer, OfferReport},
+        reports::{Health, UnhealthyComponent},
+    };
 
     use super::{
         super::agent_view::tests::{capabilities, given, offered, revision, view},
@@ -320,7 +324,9 @@ mod tests {
             ("unset", report(&this, Unset, ""), None, (AgentReason::Pending, SILENT)),
             ("a state of the future", report(&this, Unknown(9), ""), None, (AgentReason::Pending, SILENT)),
         ] {
-            let record = AgentRecord { remote_config: Some(remote_config), failed_config, ..view().record };
+            let mut record = view().record;
+            record.offers[OfferKind::RemoteConfig].report = Some(Box::new(remote_config));
+            record.offers[OfferKind::RemoteConfig].failed = failed_config.map(Box::new);
             assert_eq!(reason(&offer_result(&record, offered().as_bytes())), expected, "{case}");
         }
     }
@@ -351,13 +357,15 @@ mod tests {
     #[test]
     fn true_conditions_have_no_message_and_long_messages_are_shortened() {
         let mut view = view();
-        view.record.remote_config = Some(report(offered().as_bytes(), OfferState::Applied, ""));
+        view.record.offers[OfferKind::RemoteConfig].report =
+            Some(Box::new(report(offered().as_bytes(), OfferState::Applied, "")));
         for finding in desired_conditions(&view, &view.record, &[]) {
             if finding.status == crate::api::condition::ConditionStatus::True {
                 assert_eq!(finding.message, "", "{:?}", finding.condition);
             }
         }
-        view.record.remote_config = Some(report(offered().as_bytes(), OfferState::Failed, &"ä".repeat(5_000)));
+        view.record.offers[OfferKind::RemoteConfig].report =
+            Some(Box::new(report(offered().as_bytes(), OfferState::Failed, &"ä".repeat(5_000))));
         let longest =
             desired_conditions(&view, &view.record, &[]).into_iter().map(|finding| finding.message.len()).max();
         assert!(longest.is_some_and(|longest| longest <= ERROR_LIMIT && longest > ERROR_LIMIT - 4));

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use opamp::{InstanceUid, reports::OfferState, text::shorten};
+use opamp::{InstanceUid, offers::OfferState, text::shorten};
 
 use crate::api::{
     condition::DesiredCondition,

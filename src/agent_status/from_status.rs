@@ -1,8 +1,8 @@
 //! Reads back from a status what an earlier process or another replica knew about an agent.
 
 use opamp::{
-    offers::ConnectionSettingsHash,
-    reports::{AgentRecord, Attributes, ComponentsSummary, FailedOffer, OfferReport, OfferState},
+    offers::{FailedOffer, OfferKind, OfferReport, OfferState, OfferStatus, PerKind},
+    reports::{AgentRecord, Attributes, ComponentsSummary},
     text::shorten,
 };
 
@@ -16,26 +16,15 @@ use crate::{
 /// report them again.
 #[must_use]
 pub fn record_from_status(status: &AgentStatus) -> AgentRecord {
-    let settings = status.connection_settings.as_ref();
     AgentRecord {
         description: status.attributes.as_ref().map(|attributes| Attributes {
             identifying: attributes.identifying.clone().into_iter().collect(),
             non_identifying: attributes.non_identifying.clone().into_iter().collect(),
         }),
-        remote_config: remote_config(status),
-        failed_config: status.remote_config.as_ref().and_then(|config| failed_offer(config.failed.as_ref()?, status)),
-        failed_connection_settings: settings.and_then(|it| failed_offer(it.failed.as_ref()?, status)).map(Box::new),
-        available_components: available_components(status),
+        offers: PerKind::from_fn(|kind| offer_status(kind, status)),
+        available_components: available_components(status).map(Box::new),
         ..AgentRecord::default()
     }
-}
-
-/// Returns the connection settings that the agent has probably applied, if it does not report their status. For an
-/// agent that reports their status, returns the last offered settings; its own report decides.
-#[must_use]
-pub fn assumed_connection_settings(status: &AgentStatus) -> Option<ConnectionSettingsHash> {
-    let offered = status.connection_settings.as_ref()?.offered.as_deref()?;
-    Some(ConnectionSettingsHash::from_digest(bytes(offered)?.try_into().ok()?))
 }
 
 /// Returns the complete text of an error that the status contains in short form, if a condition message has it.
@@ -44,6 +33,15 @@ fn complete_error(error: &str, status: &AgentStatus) -> String {
     let complete =
         messages.filter(|message| shorten(message, SHORT_ERROR_LIMIT) == error).max_by_key(|message| message.len());
     complete.map_or_else(|| error.into(), String::clone)
+}
+
+fn offer_status(kind: OfferKind, status: &AgentStatus) -> OfferStatus {
+    let (report, failed) = match kind {
+        OfferKind::RemoteConfig => (remote_config(status), status.remote_config.as_ref().map(|it| &it.failed)),
+        OfferKind::ConnectionSettings => (None, status.connection_settings.as_ref().map(|it| &it.failed)),
+    };
+    let failed = failed.and_then(|failed| failed_offer(failed.as_ref()?, status));
+    OfferStatus { report: report.map(Box::new), failed: failed.map(Box::new) }
 }
 
 pub(super) fn remote_config(status: &AgentStatus) -> Option<OfferReport> {

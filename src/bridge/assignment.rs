@@ -5,9 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use opamp::offers::{ConfigHash, Offer};
+use opamp::offers::{CertificateRequests, Offer, OfferHash};
 
-use super::connection_settings::DesiredConnectionSettings;
 use crate::{
     agent_status::{
         agent_summary::RevisionSummary,
@@ -18,12 +17,12 @@ use crate::{
         Assignment, AssignmentInput, AssignmentOutcome, Catalog, FleetEntry, UnmatchedReason,
         offers::connection_settings::MemberConnectionSettings,
     },
-    revisions::revision::RevisionHash,
+    revisions::{connection_settings::FrozenCertificate, revision::RevisionHash},
 };
 
 /// How long the status does not show a state that will probably change soon: the agent has not sent its description
 /// yet, the first revision of its fleet is not ready, or this replica is behind the others.
-pub(super) const SETTLING: Duration = Duration::from_secs(10);
+pub const SETTLING: Duration = Duration::from_secs(10);
 
 /// Maximum number of previous fleet states whose secrets the agent may still quote. More changes than this take several
 /// minutes.
@@ -31,7 +30,7 @@ const MAX_PREVIOUS_FLEETS: usize = 4;
 
 /// The assignment of one agent.
 #[derive(Debug, Default)]
-pub(super) struct AgentAssignment {
+pub struct AgentAssignment {
     /// `None` until the first look-up.
     assignment: Option<Arc<Assignment>>,
     /// The generation of the catalog that the assignment is based on. `None` if the assignment is outdated.
@@ -40,30 +39,55 @@ pub(super) struct AgentAssignment {
     shown: Option<Arc<Assignment>>,
     /// Since when the status does not show a change because the assignment will probably change again soon.
     unsettled_since: Option<Instant>,
-    /// The epoch that this replica waited for in vain.
+    /// The epoch that this replica no longer waits for.
     skipped_epoch: i64,
     /// Previous states of fleets with secrets. The agent may still quote these secrets in an error message.
-    pub(super) previous_fleets: Vec<Arc<FleetEntry>>,
+    pub previous_fleets: Vec<Arc<FleetEntry>>,
+}
+
+/// The connection settings of an agent's fleet.
+#[derive(Clone, Copy, Debug)]
+pub enum DesiredConnectionSettings<'a> {
+    /// Unknown for now, because no fleet selects the agent or this replica is behind the others. The operator neither
+    /// offers nor withdraws settings.
+    Undetermined,
+    /// The fleet has no connection settings.
+    Nothing,
+    /// The fleet has these connection settings.
+    Settings { fleet: &'a FleetEntry, connection: &'a MemberConnectionSettings },
+}
+
+impl DesiredConnectionSettings<'_> {
+    /// Returns whether agents of the fleet can request certificates. `None` while this is unknown.
+    pub fn certificate_requests(&self) -> Option<CertificateRequests> {
+        match self {
+            Self::Undetermined => None,
+            Self::Settings { connection, .. } if connection.settings.certificate == FrozenCertificate::Issued => {
+                Some(CertificateRequests::Served)
+            }
+            Self::Settings { .. } | Self::Nothing => Some(CertificateRequests::NotServed),
+        }
+    }
 }
 
 /// The result of an update of the assignment.
 #[derive(Clone, Debug, Default)]
-pub(super) struct AssignmentUpdate {
+pub struct AssignmentUpdate {
     /// How urgently the status must be written, if at all.
-    pub(super) urgency: Option<Urgency>,
+    pub urgency: Option<Urgency>,
     /// A fleet that must be read again, because another replica knows a later state of it.
-    pub(super) outdated: Option<Arc<FleetEntry>>,
+    pub outdated: Option<Arc<FleetEntry>>,
 }
 
 impl AgentAssignment {
     /// Marks the assignment as outdated, because the agent or the namespace of its object has changed.
-    pub(super) fn invalidate(&mut self) {
+    pub fn invalidate(&mut self) {
         self.generation = None;
     }
 
     /// Releases the fleet of a disconnected agent, to save memory. Keeps only fleet states whose secrets the agent may
     /// quote when it returns.
-    pub(super) fn free_memory(&mut self) {
+    pub fn free_memory(&mut self) {
         if let Some(fleet) = self.fleet().cloned() {
             self.keep_previous_fleet(fleet);
         }
@@ -77,7 +101,7 @@ impl AgentAssignment {
     /// Updates the agent's fleet if it may have changed. Updates the status, too, but delays changes that are probably
     /// temporary. `seen` is the last revision that the agent was offered, according to its object. Ignores snapshots
     /// that are older than the current one.
-    pub(super) fn refresh(
+    pub fn refresh(
         &mut self,
         catalog: &Catalog,
         input: &AssignmentInput<'_>,
@@ -151,14 +175,14 @@ impl AgentAssignment {
 
     /// Returns whether another replica has offered the agent a revision of this fleet that this replica does not know
     /// yet.
-    pub(super) fn is_behind(&self, seen: &RevisionSummary) -> bool {
+    pub fn is_behind(&self, seen: &RevisionSummary) -> bool {
         self.assigned().is_some_and(|(fleet, epoch, _)| {
             *fleet.uid == *seen.fleet_uid && epoch < seen.epoch && self.skipped_epoch < seen.epoch
         })
     }
 
     /// Returns the current offer. It is empty while it may be older than what the agent already has.
-    pub(super) fn offer(&self, seen: Option<&RevisionSummary>) -> Offer {
+    pub fn offer(&self, seen: Option<&RevisionSummary>) -> Offer {
         match self.assignment.as_deref() {
             Some(Assignment::Matched(_, AssignmentOutcome::Offered { offer, .. }))
                 if !seen.is_some_and(|seen| self.is_behind(seen)) =>
@@ -170,7 +194,7 @@ impl AgentAssignment {
     }
 
     /// Returns the connection settings of the agent's fleet. They are independent of the configuration in the offer.
-    pub(super) fn desired_connection_settings(&self, seen: Option<&RevisionSummary>) -> DesiredConnectionSettings<'_> {
+    pub fn desired_connection_settings(&self, seen: Option<&RevisionSummary>) -> DesiredConnectionSettings<'_> {
         match self.assigned().filter(|_| !seen.is_some_and(|seen| self.is_behind(seen))) {
             Some((fleet, _, Some(connection))) => DesiredConnectionSettings::Settings { fleet, connection },
             Some((_, _, None)) => DesiredConnectionSettings::Nothing,
@@ -179,36 +203,36 @@ impl AgentAssignment {
     }
 
     /// Returns the agent's fleet.
-    pub(super) fn fleet(&self) -> Option<&Arc<FleetEntry>> {
+    pub fn fleet(&self) -> Option<&Arc<FleetEntry>> {
         self.assignment.as_deref().and_then(fleet_of)
     }
 
     /// Returns whether no fleet accepts the identity of the agent's client.
-    pub(super) fn is_not_admitted(&self) -> bool {
+    pub fn is_not_admitted(&self) -> bool {
         self.generation.is_some()
             && matches!(self.assignment.as_deref(), Some(Assignment::Unmatched(UnmatchedReason::NotAdmitted)))
     }
 
     /// Returns the assignment that the status shows, and the namespace of its fleet. `None` if there is nothing to show
     /// yet.
-    pub(super) fn shown(&self) -> Option<(AssignmentView, Option<&str>)> {
+    pub fn shown(&self) -> Option<(AssignmentView, Option<&str>)> {
         let shown = self.shown.as_deref()?;
         Some((view(shown), fleet_of(shown).map(|fleet| &*fleet.namespace)))
     }
 
     /// Returns when to check the assignment again, unless something else happens before.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub fn deadline(&self) -> Option<Instant> {
         self.unsettled_since.and_then(|since| since.checked_add(SETTLING))
     }
 
     /// Returns the fleets whose secrets the agent may quote: the current and previous states of its own fleet. While
     /// the fleet is unknown, returns all fleets, because the agent may have been a member of any of them before this
     /// process started.
-    pub(super) fn quotable<'a>(&'a self, catalog: &'a Catalog) -> Vec<&'a FleetEntry> {
+    pub fn quotable(&self, catalog: &Catalog) -> Vec<Arc<FleetEntry>> {
         let own = self.fleet();
         let others = catalog.fleets().filter(|_| own.is_none());
         let all = own.into_iter().chain(&self.previous_fleets).chain(others);
-        all.map(AsRef::as_ref).filter(|fleet| fleet.has_secrets()).collect()
+        all.filter(|fleet| fleet.has_secrets()).cloned().collect()
     }
 }
 
@@ -220,7 +244,7 @@ fn fleet_of(assignment: &Assignment) -> Option<&Arc<FleetEntry>> {
 }
 
 /// Returns the fleet and the hash of the configuration that it offers.
-fn offered(assignment: &Assignment) -> Option<(&str, Option<ConfigHash>)> {
+fn offered(assignment: &Assignment) -> Option<(&str, Option<OfferHash>)> {
     let Assignment::Matched(fleet, AssignmentOutcome::Offered { offer, .. }) = assignment else { return None };
     Some((fleet.uid.as_str(), offer.remote_config.as_ref().map(|config| config.hash)))
 }

@@ -6,18 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use opamp::{
-    InstanceUid,
-    session::{Channel, SILENCE_LIMIT},
-    time::Now,
-};
+use opamp::{InstanceUid, session::SILENCE_LIMIT};
+use opamp_server::{CloseReason, now};
 use tokio::{
     sync::broadcast::error::RecvError,
     time::{MissedTickBehavior, interval},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Bridge, agent_state::AgentState, deadlines::AgentDeadline, now};
+use super::{Bridge, client::AgentClient};
+use crate::authentication::principal::Principal;
 
 /// Number of sessions that are processed before other tasks can run.
 const BATCH_SIZE: usize = 256;
@@ -30,6 +28,7 @@ const SESSION_RETENTION: Duration = Duration::from_secs(600);
 /// close to its limit. Most agents poll every 30 s.
 const SECOND_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
+#[expect(clippy::redundant_closure_for_method_calls, reason = "the path of a method is not generic over its lifetime")]
 impl Bridge {
     /// Processes changes and deadlines until `stop` is cancelled.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
@@ -44,20 +43,21 @@ impl Bridge {
     /// Follows changes that can end an agent's access. This is a separate loop, so that a revocation does not wait
     /// while all agents are refreshed.
     async fn follow_access(&self) {
-        let (mut changes, mut certificates) = (self.agent_cache.changes(), self.certificates.subscribe_to_agents());
-        let (mut credentials, mut trust) = (self.credentials.changed(), self.trust.subscribe_to_changes());
+        let (mut changes, mut certificates) =
+            (self.parts.agent_cache.changes(), self.parts.certificates.subscribe_to_agents());
+        let (mut credentials, mut trust) = (self.parts.credentials.changed(), self.parts.trust.subscribe_to_changes());
         loop {
             tokio::select! {
                 Ok(()) = credentials.changed() => self.check_credentials().await,
                 Ok(()) = trust.changed() => self.check_credentials().await,
                 change = changes.recv() => match change {
-                    Ok(change) => self.update_from_cache(change.uid),
-                    Err(RecvError::Lagged(_)) => self.for_each_session(|uid| self.update_from_cache(uid)).await,
+                    Ok(change) => self.reconcile(change.uid),
+                    Err(RecvError::Lagged(_)) => self.reconcile_all().await,
                     Err(RecvError::Closed) => return,
                 },
                 agent = certificates.recv() => match agent {
-                    Ok(uid) => self.handle_certificate_change(uid),
-                    Err(RecvError::Lagged(_)) => self.for_each_session(|uid| self.handle_certificate_change(uid)).await,
+                    Ok(uid) => self.reconcile(uid),
+                    Err(RecvError::Lagged(_)) => self.reconcile_all().await,
                     Err(RecvError::Closed) => return,
                 },
             }
@@ -66,22 +66,20 @@ impl Bridge {
 
     /// Follows changes that can affect offers, and all deadlines.
     async fn follow_offers(&self) {
-        let (mut generation, mut trust) = (self.catalog.generation(), self.trust.subscribe_to_changes());
-        let mut server_certificate = self.listener.subscribe();
+        let (mut generation, mut trust) = (self.parts.catalog.generation(), self.parts.trust.subscribe_to_changes());
+        let mut server_certificate = self.parts.listener.subscribe();
         let mut sweep = interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 Ok(()) = generation.changed() => {
                     self.connections.all().iter().for_each(|connection| connection.wake());
-                    self.refresh_all().await;
+                    self.reconcile_all().await;
                 }
-                Ok(()) = trust.changed() => self.for_each_session(|uid| self.handle_certificate_change(uid)).await,
+                Ok(()) = trust.changed() => self.reconcile_all().await,
                 // Offers contain the CAs of the server. An agent that does not know a new CA cannot reconnect.
-                Ok(()) = server_certificate.changed() => {
-                    self.for_each_session(|uid| self.handle_certificate_change(uid)).await;
-                }
-                due = self.deadlines.expired() => in_batches(due, |(deadline, uid): AgentDeadline| self.handle_deadline(uid, deadline)).await,
+                Ok(()) = server_certificate.changed() => self.reconcile_all().await,
+                due = self.deadlines.expired() => in_batches(due, |(deadline, uid)| self.handle_deadline(uid, deadline)).await,
                 _ = sweep.tick() => {
                     self.sweep().await;
                     // Some credentials may have expired.
@@ -91,74 +89,48 @@ impl Bridge {
         }
     }
 
-    /// Updates the status of all agents after a change of the catalog, and the offers of agents that poll. The tasks of
-    /// the WebSockets push the new offers to the others. Skips agents that have disconnected and need no further write.
-    async fn refresh_all(&self) {
-        self.for_each_session(|uid| {
-            self.sessions.update(uid, |state| {
-                if state.was_seen() && state.status_claim.finished_at().is_none() {
-                    // Load the catalog for each agent, because a newer snapshot may have replaced it.
-                    let (catalog, now) = (self.catalog.load(), now());
-                    self.refresh(state, &catalog, now);
-                    self.enforce_admission(state, &catalog, now);
-                    // A denial takes effect in each namespace where the agent can join a fleet.
-                    self.enforce_denial(state, now);
-                }
-            });
-        })
-        .await;
+    async fn reconcile_all(&self) {
+        in_batches(self.sessions.uids(), |uid| self.reconcile(uid)).await;
     }
 
-    /// Updates an agent from its objects in the cache. Drops the session if the agent is disconnected here and uses
-    /// another replica, because the session is out of date.
-    fn update_from_cache(&self, uid: InstanceUid) {
-        let owner = &self.settings.owner;
-        self.sessions.update(uid, |state| {
-            let previous = state.object.clone();
-            let urgency = state.update_objects(&self.agent_cache.get(&uid), owner);
-            self.schedule_write(state, urgency);
-            self.enforce_denial(state, now());
-            if state.has_granted_reoffer(previous.as_deref(), owner) {
-                state.session.reoffer();
-                self.wake_connection(state);
-            }
-            if let Some(object) = state.object.clone() {
-                self.handle_existing_claim(state, &object);
-            }
-            self.refresh_and_push(state, now());
-        });
-        self.sessions.drop_if(uid, |state| state.may_be_dropped(SESSION_RETENTION, owner, now()));
+    /// Updates an agent from the caches. Drops the session if the agent is disconnected here and uses another replica,
+    /// because the session is out of date.
+    pub(super) fn reconcile(&self, uid: InstanceUid) {
+        self.update(uid, |update| update.reconcile());
+        self.sessions.drop_if(uid, |state| state.may_be_dropped(SESSION_RETENTION, &self.settings.owner, now()));
     }
 
-    /// Handles an expired deadline, unless a heartbeat has postponed it.
+    /// Closes all connections whose credentials are no longer valid. Agents that poll are refused at their next
+    /// request, but their status changes at once.
+    pub(super) async fn check_credentials(&self) {
+        let is_invalid = |principal: Arc<Principal>| !self.parts.credentials.is_valid(&principal, now().wall);
+        let check_connection = |connection| {
+            if is_invalid(AgentClient::of(&connection).principal) {
+                connection.close(CloseReason::Revoked);
+            }
+        };
+        let check_agent = |uid| {
+            if self.sessions.inspect(uid, |state| state.principal().cloned()).flatten().is_some_and(is_invalid) {
+                self.update(uid, |update| update.enforce_access());
+            }
+        };
+        in_batches(self.connections.all(), check_connection).await;
+        in_batches(self.sessions.uids(), check_agent).await;
+    }
+
+    /// Handles an expired deadline, unless a heartbeat has postponed it or an earlier deadline has replaced it.
     fn handle_deadline(&self, uid: InstanceUid, deadline: Instant) {
-        self.sessions.with_fast_path(uid, |state| {
-            if state.timer.take_if(|set| *set == deadline).is_none() {
-                // An earlier deadline has replaced this one.
-                return;
-            }
-            if state.deadline().is_some_and(|next| next <= now().instant) {
-                state.fast_path_until = None;
-                self.expire(state, now());
-            } else {
-                self.deadlines.set(uid, state.deadline(), &mut state.timer);
-            }
+        let next = self.sessions.inspect(uid, |state| {
+            state.timer.take_if(|set| *set == deadline)?;
+            let next = state.deadline()?;
+            state.timer = Some(next).filter(|next| now().instant < *next);
+            Some(state.timer)
         });
-    }
-
-    fn expire(&self, state: &mut AgentState, now: Now) {
-        let (uid, previous) = (state.session.uid(), state.session.liveness().channel());
-        let effects = state.session.expire(now);
-        self.apply_effects(state, effects, None, now);
-        if let Some(Channel::WebSocket(connection)) = previous.filter(|previous| !state.session.uses_channel(*previous))
-        {
-            // The connection can then carry another agent (AMB-15). An empty message still comes from its only agent
-            // (AMB-17).
-            if self.connections.single_agent(connection) != Some(uid) {
-                self.connections.remove_agent(connection, uid);
-            }
+        match next.flatten() {
+            Some(Some(postponed)) => self.deadlines.add(postponed, uid),
+            Some(None) => self.update(uid, |update| update.expire()),
+            None => {}
         }
-        self.refresh_and_push(state, now);
     }
 
     /// Drops the sessions of agents that disconnected long ago. Does so sooner when the number of sessions is close to
@@ -169,7 +141,7 @@ impl Bridge {
         } else {
             (SESSION_RETENTION, SILENCE_LIMIT)
         };
-        self.for_each_session(|uid| {
+        in_batches(self.sessions.uids(), |uid| {
             let now = now();
             self.sessions.drop_if(uid, |state| {
                 state.may_be_dropped(kept_for, &self.settings.owner, now) || state.has_not_returned(returns_in, now)
@@ -179,24 +151,15 @@ impl Bridge {
         self.access_log.sweep(now().instant);
         self.write_warning_limiter.take_suppressed(now().instant);
         self.certificate_log.flush(now().instant);
-        self.release_unused_slots();
-    }
-
-    pub(super) async fn for_each_session(&self, work: impl FnMut(InstanceUid)) {
-        in_batches(self.sessions.uids().collect(), work).await;
     }
 }
 
 /// Calls `work` for each item, and lets other tasks run in between.
-pub(super) async fn in_batches<T>(all: Vec<T>, mut work: impl FnMut(T)) {
-    let mut left = all.into_iter();
-    loop {
-        for one in left.by_ref().take(BATCH_SIZE) {
-            work(one);
+async fn in_batches<T>(all: Vec<T>, mut work: impl FnMut(T)) {
+    for (item, count) in all.into_iter().zip(1_usize..) {
+        work(item);
+        if count % BATCH_SIZE == 0 {
+            tokio::task::yield_now().await;
         }
-        if left.len() == 0 {
-            return;
-        }
-        tokio::task::yield_now().await;
     }
 }

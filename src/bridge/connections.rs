@@ -9,10 +9,12 @@ use opamp::{
     InstanceUid,
     session::{ConnectionId, Outbound},
 };
-use opamp_server::{CloseReason, Connection};
+use opamp_server::{CloseReason, Connection, ConnectionTransport};
 use parking_lot::Mutex;
 
-use super::MAX_AGENTS_PER_CONNECTION;
+/// Maximum number of agents on one connection. A gateway serves many, but a malicious client must not claim any number
+/// of agents (AMB-15).
+pub const MAX_AGENTS_PER_CONNECTION: usize = 1_000;
 
 /// Maximum number of messages in the queue of one connection. Each agent has at most a few, and the server closes the
 /// connection of a peer that does not read.
@@ -20,7 +22,7 @@ const OUTBOX_LIMIT: usize = 4 * MAX_AGENTS_PER_CONNECTION;
 
 /// The WebSockets on which at least one agent has sent a message.
 #[derive(Default)]
-pub(super) struct Connections {
+pub struct Connections {
     open: Mutex<HashMap<ConnectionId, ConnectionState>>,
 }
 
@@ -36,16 +38,16 @@ struct ConnectionState {
 
 /// The pending pushes of a connection.
 #[derive(Debug, Default)]
-pub(super) struct PendingPushes {
+pub struct PendingPushes {
     /// Messages that other tasks have queued.
-    pub(super) outbox: Vec<Outbound>,
+    pub outbox: Vec<Outbound>,
     /// Agents whose offers must be checked.
-    pub(super) agents: BTreeSet<InstanceUid>,
+    pub agents: BTreeSet<InstanceUid>,
 }
 
 /// The result of adding an agent to a connection.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum AgentRegistration {
+pub enum AgentRegistration {
     /// The connection already carried the agent.
     AlreadyPresent,
     /// The connection carries the agent now.
@@ -54,13 +56,25 @@ pub(super) enum AgentRegistration {
     TooMany,
 }
 
+/// What happens to a WebSocket when an agent leaves it.
+pub enum Detachment {
+    KeepOpen,
+    /// It stays open. If it has no other agent, an empty message still comes from this one (AMB-17).
+    Silent,
+    /// It closes if it carries no other agent. Otherwise the agent only gets the message (AMB-15).
+    Close(CloseReason, Option<Outbound>),
+}
+
 impl Connections {
-    /// Records that an agent uses a connection.
-    pub(super) fn add_agent(&self, connection: &Arc<Connection>, uid: InstanceUid) -> AgentRegistration {
+    /// Records that an agent uses a connection. Each HTTP request is a new connection and needs no record.
+    pub fn add_agent(&self, connection: &Arc<Connection>, uid: InstanceUid) -> AgentRegistration {
+        if connection.transport == ConnectionTransport::Http {
+            return AgentRegistration::Added;
+        }
         let mut open = self.open.lock();
         let state = open.entry(connection.id).or_insert_with(|| ConnectionState {
             connection: Arc::clone(connection),
-            agents: Vec::new(),
+            agents: Vec::with_capacity(1),
             generation: 0,
             due: None,
         });
@@ -68,9 +82,6 @@ impl Connections {
             Ok(_) => AgentRegistration::AlreadyPresent,
             Err(_) if state.agents.len() >= MAX_AGENTS_PER_CONNECTION => AgentRegistration::TooMany,
             Err(position) => {
-                if state.agents.is_empty() {
-                    state.agents.reserve_exact(1);
-                }
                 state.agents.insert(position, uid);
                 AgentRegistration::Added
             }
@@ -84,13 +95,8 @@ impl Connections {
         }
     }
 
-    /// Removes an agent from a connection, which can then carry another one.
-    pub(super) fn remove_agent(&self, connection: ConnectionId, uid: InstanceUid) {
-        self.update(connection, |state| state.remove(uid));
-    }
-
     /// Returns the agent of a connection that carries exactly one (AMB-17).
-    pub(super) fn single_agent(&self, connection: ConnectionId) -> Option<InstanceUid> {
+    pub fn single_agent(&self, connection: ConnectionId) -> Option<InstanceUid> {
         match self.open.lock().get(&connection)?.agents.as_slice() {
             [uid] => Some(*uid),
             _ => None,
@@ -98,27 +104,22 @@ impl Connections {
     }
 
     /// Returns the agents of a connection.
-    pub(super) fn agents(&self, connection: ConnectionId) -> Vec<InstanceUid> {
+    pub fn agents(&self, connection: ConnectionId) -> Vec<InstanceUid> {
         self.open.lock().get(&connection).map(|state| state.agents.clone()).unwrap_or_default()
     }
 
     /// Returns all connections.
-    pub(super) fn all(&self) -> Vec<Arc<Connection>> {
+    pub fn all(&self) -> Vec<Arc<Connection>> {
         self.open.lock().values().map(|state| Arc::clone(&state.connection)).collect()
     }
 
-    /// Returns the connection with this id.
-    pub(super) fn find(&self, connection: ConnectionId) -> Option<Arc<Connection>> {
-        self.open.lock().get(&connection).map(|state| Arc::clone(&state.connection))
-    }
-
     /// Queues a message for the task of a connection.
-    pub(super) fn queue_message(&self, connection: ConnectionId, outbound: Outbound) {
+    pub fn queue_message(&self, connection: ConnectionId, outbound: Outbound) {
         self.update(connection, |state| state.deliver(outbound));
     }
 
     /// Wakes the task of a connection to check the offer of one agent.
-    pub(super) fn wake(&self, connection: ConnectionId, uid: InstanceUid) {
+    pub fn wake(&self, connection: ConnectionId, uid: InstanceUid) {
         self.update(connection, |state| {
             state.due.get_or_insert_default().agents.insert(uid);
             state.connection.wake();
@@ -128,7 +129,7 @@ impl Connections {
     /// Takes the pending pushes of a connection. If the catalog has a new generation, the offers of all agents must be
     /// checked, otherwise only those of the agents that were passed to [`Self::wake`]. A gateway may be woken for each
     /// of its thousand agents.
-    pub(super) fn take_due(&self, connection: ConnectionId, generation: u64) -> PendingPushes {
+    pub fn take_due(&self, connection: ConnectionId, generation: u64) -> PendingPushes {
         let mut open = self.open.lock();
         let Some(state) = open.get_mut(&connection) else { return PendingPushes::default() };
         let mut due = state.due.take().map(|due| *due).unwrap_or_default();
@@ -140,31 +141,26 @@ impl Connections {
     }
 
     /// Pings the peer of a connection.
-    pub(super) fn ping(&self, connection: ConnectionId) {
+    pub fn ping(&self, connection: ConnectionId) {
         self.update(connection, |state| state.connection.ping());
     }
 
-    /// Removes an agent that uses another connection now, or that has lost its access. Closes the connection if it
-    /// carries no other agent, otherwise only sends the message to the agent (AMB-15).
-    pub(super) fn expel(
-        &self,
-        connection: ConnectionId,
-        uid: InstanceUid,
-        reason: CloseReason,
-        message: Option<Outbound>,
-    ) {
+    /// Removes an agent from a connection, which can then carry another one.
+    pub fn detach(&self, connection: ConnectionId, uid: InstanceUid, how: Detachment) {
         self.update(connection, |state| {
-            state.remove(uid);
-            if state.agents.is_empty() {
-                state.connection.close(reason);
-            } else if let Some(message) = message {
-                state.deliver(message);
+            let Ok(position) = state.agents.binary_search(&uid) else { return };
+            state.agents.remove(position);
+            match how {
+                Detachment::Silent if state.agents.is_empty() => state.agents.push(uid),
+                Detachment::Close(reason, _) if state.agents.is_empty() => state.connection.close(reason),
+                Detachment::Close(_, Some(message)) => state.deliver(message),
+                Detachment::KeepOpen | Detachment::Silent | Detachment::Close(_, None) => {}
             }
         });
     }
 
     /// Removes a closed connection and returns its agents.
-    pub(super) fn remove_connection(&self, connection: ConnectionId) -> Vec<InstanceUid> {
+    pub fn remove_connection(&self, connection: ConnectionId) -> Vec<InstanceUid> {
         let mut open = self.open.lock();
         let ended = open.remove(&connection).map(|state| state.agents).unwrap_or_default();
         if open.capacity() > 4 * (open.len() + 64) {
@@ -181,12 +177,6 @@ impl ConnectionState {
         if due.outbox.len() < OUTBOX_LIMIT {
             due.outbox.push(outbound);
             self.connection.wake();
-        }
-    }
-
-    fn remove(&mut self, uid: InstanceUid) {
-        if let Ok(position) = self.agents.binary_search(&uid) {
-            self.agents.remove(position);
         }
     }
 }
@@ -220,11 +210,7 @@ mod tests {
             assert_eq!(connections.add_agent(&gateway, *uid), AgentRegistration::Added);
         }
         assert_eq!(connections.add_agent(&gateway, InstanceUid::generate()), AgentRegistration::TooMany);
-        assert_eq!(
-            connections.add_agent(&gateway, uids[0]),
-            AgentRegistration::AlreadyPresent,
-            "those that are there go on"
-        );
+        assert_eq!(connections.add_agent(&gateway, uids[0]), AgentRegistration::AlreadyPresent, "existing agents stay");
     }
 
     #[test]
@@ -234,14 +220,14 @@ mod tests {
         let uid = InstanceUid::generate();
         let outbound = || Outbound { head: Bytes::from_static(b"x"), tail: None };
         connections.queue_message(socket.id, outbound());
-        assert_eq!(connections.take_due(socket.id, 0).outbox.len(), 0, "not before it has spoken");
+        assert_eq!(connections.take_due(socket.id, 0).outbox.len(), 0, "not before its first message");
         let _ = connections.add_agent(&socket, uid);
         assert_eq!(connections.single_agent(socket.id), Some(uid));
         connections.queue_message(socket.id, outbound());
         assert_eq!(connections.take_due(socket.id, 0).outbox.len(), 1);
         assert_eq!(connections.take_due(socket.id, 0).outbox.len(), 0);
         assert_eq!(connections.remove_connection(socket.id), [uid]);
-        assert!(connections.find(socket.id).is_none());
+        assert!(connections.all().is_empty());
     }
 
     #[test]
@@ -254,7 +240,7 @@ mod tests {
             let _ = connections.add_agent(&gateway, *uid);
         }
         let due = |generation| Vec::from_iter(connections.take_due(gateway.id, generation).agents);
-        assert_eq!(due(1), uids, "the first look");
+        assert_eq!(due(1), uids, "the first call");
         assert_eq!(due(1), []);
         for uid in [uids[7], uids[2], uids[7]] {
             connections.wake(gateway.id, uid);
@@ -273,13 +259,13 @@ mod tests {
         let uids: Vec<_> = (0..=MAX_AGENTS_PER_CONNECTION).map(|_| InstanceUid::generate()).collect();
         let results: Vec<_> = uids.iter().map(|uid| connections.add_agent(&gateway, *uid)).collect();
         assert_eq!(results[MAX_AGENTS_PER_CONNECTION], AgentRegistration::TooMany);
-        connections.remove_agent(gateway.id, uids[MAX_AGENTS_PER_CONNECTION]);
+        connections.detach(gateway.id, uids[MAX_AGENTS_PER_CONNECTION], Detachment::KeepOpen);
         assert_eq!(
             connections.add_agent(&gateway, uids[MAX_AGENTS_PER_CONNECTION]),
             AgentRegistration::TooMany,
             "it had none"
         );
-        connections.remove_agent(gateway.id, uids[0]);
+        connections.detach(gateway.id, uids[0], Detachment::KeepOpen);
         assert_eq!(connections.add_agent(&gateway, uids[MAX_AGENTS_PER_CONNECTION]), AgentRegistration::Added);
     }
 

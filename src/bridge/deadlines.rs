@@ -18,23 +18,24 @@ const MAX_WAIT: Duration = Duration::from_secs(3600);
 /// The deadlines of all sessions. Each session has one entry, and one more for each deadline that was replaced by an
 /// earlier one.
 #[derive(Default)]
-pub(super) struct Deadlines {
+pub struct Deadlines {
     heap: Mutex<BinaryHeap<Reverse<AgentDeadline>>>,
     earlier_deadline: Notify,
 }
 
 /// A deadline and the agent that it belongs to.
-pub(super) type AgentDeadline = (Instant, InstanceUid);
+pub type AgentDeadline = (Instant, InstanceUid);
+
+/// Returns `deadline` if the heap needs it, because it is earlier than `timer`, the session's current entry. The caller
+/// must ignore all other entries of the session when they expire.
+pub fn advance_timer(timer: &mut Option<Instant>, deadline: Option<Instant>) -> Option<Instant> {
+    let earlier = deadline.filter(|deadline| timer.is_none_or(|set| *deadline < set))?;
+    Some(*timer.insert(earlier))
+}
 
 impl Deadlines {
-    /// Schedules a check of the session for this deadline, unless an earlier one is already scheduled. `timer` is the
-    /// session's current deadline in the heap. Any other deadline of the session that expires must be ignored.
-    pub(super) fn set(&self, uid: InstanceUid, deadline: Option<Instant>, timer: &mut Option<Instant>) {
-        let Some(deadline) = deadline else { return };
-        if timer.is_some_and(|set| set <= deadline) {
-            return;
-        }
-        *timer = Some(deadline);
+    /// Schedules a check of a session.
+    pub fn add(&self, deadline: Instant, uid: InstanceUid) {
         let mut heap = self.heap.lock();
         let is_first = heap.peek().is_none_or(|Reverse((first, _))| deadline < *first);
         heap.push(Reverse((deadline, uid)));
@@ -44,7 +45,7 @@ impl Deadlines {
     }
 
     /// Waits until a deadline expires, and returns all expired deadlines. This method is cancel safe.
-    pub(super) async fn expired(&self) -> Vec<AgentDeadline> {
+    pub async fn expired(&self) -> Vec<AgentDeadline> {
         loop {
             let now = now().instant;
             let (due, next) = self.take(now);
@@ -75,6 +76,12 @@ impl Deadlines {
 mod tests {
     use super::*;
 
+    fn set(timers: &Deadlines, uid: InstanceUid, deadline: Option<Instant>, timer: &mut Option<Instant>) {
+        if let Some(deadline) = advance_timer(timer, deadline) {
+            timers.add(deadline, uid);
+        }
+    }
+
     #[test]
     fn earliest_deadline_expires_first_and_later_ones_add_no_entry() {
         let timers = Deadlines::default();
@@ -82,10 +89,10 @@ mod tests {
         let mut timer = None;
         let at = |seconds| start + Duration::from_secs(seconds);
         for deadline in [Some(at(300)), Some(at(301)), None, Some(at(400))] {
-            timers.set(uid, deadline, &mut timer);
+            set(&timers, uid, deadline, &mut timer);
         }
         assert_eq!(timers.heap.lock().len(), 1);
-        timers.set(uid, Some(at(3)), &mut timer);
+        set(&timers, uid, Some(at(3)), &mut timer);
         assert_eq!(timers.take(start), (vec![], Some(at(3))));
         assert_eq!(timers.take(at(3)), (vec![(at(3), uid)], Some(at(300))));
     }
@@ -96,14 +103,14 @@ mod tests {
         let (start, uid) = (Instant::now(), InstanceUid::generate());
         let mut timer = None;
         let at = |seconds| start + Duration::from_secs(seconds);
-        timers.set(uid, Some(at(300)), &mut timer);
-        timers.set(uid, Some(at(3)), &mut timer);
+        set(&timers, uid, Some(at(300)), &mut timer);
+        set(&timers, uid, Some(at(3)), &mut timer);
         let mut counted = 0;
         for second in [3, 300, 303, 600] {
             for (deadline, _) in timers.take(at(second)).0 {
                 if timer.take_if(|set| *set == deadline).is_some() {
                     counted += 1;
-                    timers.set(uid, Some(deadline + Duration::from_secs(300)), &mut timer);
+                    set(&timers, uid, Some(deadline + Duration::from_secs(300)), &mut timer);
                 }
             }
         }
@@ -116,13 +123,13 @@ mod tests {
         let timers = Deadlines::default();
         let (start, early, late) = (now().instant, InstanceUid::generate(), InstanceUid::generate());
         let at = |seconds| start + Duration::from_secs(seconds);
-        timers.set(late, Some(at(300)), &mut None);
+        set(&timers, late, Some(at(300)), &mut None);
         let set_sooner = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            timers.set(early, Some(at(2)), &mut None);
+            set(&timers, early, Some(at(2)), &mut None);
         };
-        let (rung, ()) = tokio::join!(timers.expired(), set_sooner);
-        assert_eq!(rung, [(at(2), early)]);
+        let (expired, ()) = tokio::join!(timers.expired(), set_sooner);
+        assert_eq!(expired, [(at(2), early)]);
         assert_eq!(timers.expired().await, [(at(300), late)]);
     }
 }

@@ -1,198 +1,143 @@
 //! Remembers which new instance UIDs were assigned to which clients. A client that still uses its previous instance UID
-//! is told the same new one again. This ends with the first use of the new one (AMB-13).
+//! gets the same new one again. This ends with the first use of the new one (AMB-13).
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{BTreeMap, HashMap},
     net::IpAddr,
     time::{Duration, Instant},
 };
 
-use opamp::{
-    InstanceUid,
-    session::{Channel, ConnectionId},
-};
+use opamp::{InstanceUid, session::Channel};
 
+use super::client::AgentClient;
 use crate::api::identity::Identity;
 
 /// How long an assigned instance UID is remembered.
 const RETENTION: Duration = Duration::from_secs(600);
 
-/// The assigned instance UIDs, each with the previous one of its agent. Their number is limited. New ones replace the
-/// oldest.
+/// The assigned instance UIDs. Their number is limited. New ones replace the oldest.
 #[derive(Debug)]
-pub(super) struct RenamedUids {
-    previous_uids: HashMap<InstanceUid, PreviousInstanceUid>,
+pub struct RenamedUids {
+    /// By the new instance UID. It is a version 7 UUID, so the oldest comes first.
+    assigned: BTreeMap<InstanceUid, AssignedUid>,
     pending: HashMap<DuplicateUidSender, InstanceUid>,
-    /// In the order of their assignment. Some may already be in use.
-    assigned: VecDeque<(Instant, InstanceUid)>,
     limit: usize,
 }
 
-/// The previous instance UID of an agent.
 #[derive(Debug)]
-struct PreviousInstanceUid {
-    uid: InstanceUid,
-    /// The client that was told the new instance UID, if it may have to be told again.
+struct AssignedUid {
+    previous: InstanceUid,
+    at: Instant,
+    /// The client, while it may need the new instance UID again.
     sender: Option<DuplicateUidSender>,
-    /// Whether the agent uses the new instance UID.
-    is_confirmed: bool,
 }
 
-/// A client that uses the instance UID of another agent.
+/// A client that uses the instance UID of another agent. Its HTTP requests have only identity and address in common.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
-pub(super) struct DuplicateUidSender {
-    pub(super) uid: InstanceUid,
-    pub(super) origin: SenderOrigin,
-}
+pub struct DuplicateUidSender(InstanceUid, Channel, Identity, IpAddr);
 
-/// How the client is recognized.
-#[derive(Clone, Debug, Eq, Hash, PartialEq)]
-pub(super) enum SenderOrigin {
-    WebSocket(ConnectionId),
-    /// The requests of one client have only the identity and the address in common.
-    Http(Identity, IpAddr),
+impl DuplicateUidSender {
+    pub fn of(uid: InstanceUid, client: &AgentClient) -> Self {
+        Self(uid, client.channel(), client.principal.identity.clone(), client.connection.remote.ip())
+    }
 }
 
 impl RenamedUids {
-    pub(super) fn new(limit: usize) -> Self {
-        Self { previous_uids: HashMap::new(), pending: HashMap::new(), assigned: VecDeque::new(), limit: limit.max(1) }
+    pub fn new(limit: usize) -> Self {
+        Self { assigned: BTreeMap::new(), pending: HashMap::new(), limit }
     }
 
-    /// Records a new instance UID that the session of `previous` has assigned.
-    pub(super) fn record(&mut self, new_uid: InstanceUid, previous: InstanceUid, channel: Channel, now: Instant) {
-        let sender = match channel {
-            Channel::WebSocket(connection) => {
-                Some(DuplicateUidSender { uid: previous, origin: SenderOrigin::WebSocket(connection) })
-            }
-            // The session recognizes the client by its sequence numbers.
-            Channel::Http => None,
-        };
-        self.remember(new_uid, previous, sender, now);
+    /// Records a new instance UID.
+    pub fn record(&mut self, to: InstanceUid, previous: InstanceUid, sender: Option<DuplicateUidSender>, now: Instant) {
+        while let Some((&oldest, first)) = self.assigned.first_key_value()
+            && (self.assigned.len() >= self.limit || first.at + RETENTION <= now)
+        {
+            self.confirm_use(oldest);
+            self.assigned.remove(&oldest);
+        }
+        self.pending.extend(sender.clone().map(|sender| (sender, to)));
+        self.assigned.insert(to, AssignedUid { previous, at: now, sender });
     }
 
-    /// Returns the instance UID that the client was told to use but does not use yet.
-    pub(super) fn pending_uid(&self, sender: &DuplicateUidSender) -> Option<InstanceUid> {
+    /// Returns the instance UID that the client has got but does not use yet.
+    pub fn pending_uid(&self, sender: &DuplicateUidSender) -> Option<InstanceUid> {
         self.pending.get(sender).copied()
     }
 
     /// Assigns a new instance UID to a client.
-    pub(super) fn assign(&mut self, sender: DuplicateUidSender, now: Instant) -> InstanceUid {
+    pub fn assign(&mut self, sender: DuplicateUidSender, now: Instant) -> InstanceUid {
         let new_uid = InstanceUid::generate();
-        self.remember(new_uid, sender.uid, Some(sender), now);
+        self.record(new_uid, sender.0, Some(sender), now);
         new_uid
     }
 
-    /// Records the first use of an assigned instance UID, and returns the previous one of the agent. Returns `None` if
-    /// there is nothing to record.
-    pub(super) fn confirm_use(&mut self, new_uid: InstanceUid) -> Option<InstanceUid> {
-        let previous = self.previous_uids.get_mut(&new_uid).filter(|previous| !previous.is_confirmed)?;
-        previous.is_confirmed = true;
-        let (uid, sender) = (previous.uid, previous.sender.take());
-        self.forget_told(sender, new_uid);
-        Some(uid)
-    }
-
-    /// Returns the previous instance UID of the agent to which this one was assigned.
-    pub(super) fn previous_uid(&self, new_uid: InstanceUid) -> Option<InstanceUid> {
-        self.previous_uids.get(&new_uid).map(|previous| previous.uid)
-    }
-
-    fn remember(
-        &mut self,
-        new_uid: InstanceUid,
-        previous: InstanceUid,
-        sender: Option<DuplicateUidSender>,
-        now: Instant,
-    ) {
-        let is_old = |(given, _): &(Instant, InstanceUid)| now.saturating_duration_since(*given) >= RETENTION;
-        while self.assigned.len() >= self.limit || self.assigned.front().is_some_and(is_old) {
-            self.forget_oldest();
-        }
-        if let Some(sender) = &sender {
-            self.pending.insert(sender.clone(), new_uid);
-        }
-        self.assigned.push_back((now, new_uid));
-        self.previous_uids.insert(new_uid, PreviousInstanceUid { uid: previous, sender, is_confirmed: false });
-    }
-
-    fn forget_oldest(&mut self) {
-        let Some((_, oldest)) = self.assigned.pop_front() else { return };
-        let sender = self.previous_uids.remove(&oldest).and_then(|previous| previous.sender);
-        self.forget_told(sender, oldest);
-    }
-
-    /// Removes the entry of the client, unless the client was told another instance UID since.
-    fn forget_told(&mut self, sender: Option<DuplicateUidSender>, new_uid: InstanceUid) {
+    /// Stops repeating an assigned instance UID.
+    pub fn confirm_use(&mut self, new_uid: InstanceUid) {
+        let sender = self.assigned.get_mut(&new_uid).and_then(|assigned| assigned.sender.take());
+        // The client may have got another instance UID since.
         if let Some(sender) = sender.filter(|sender| self.pending.get(sender) == Some(&new_uid)) {
             self.pending.remove(&sender);
         }
+    }
+
+    /// Returns the previous instance UID of the agent to which this one was assigned.
+    pub fn previous_uid(&self, new_uid: InstanceUid) -> Option<InstanceUid> {
+        self.assigned.get(&new_uid).map(|assigned| assigned.previous)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use opamp::session::ConnectionId;
+
     use super::*;
 
-    fn uid(number: u8) -> InstanceUid {
-        InstanceUid::from_wire(&[number; 16]).expect("16 bytes")
+    fn uid() -> InstanceUid {
+        InstanceUid::from_wire(&[100; 16]).expect("16 bytes")
+    }
+
+    fn socket(number: u64) -> DuplicateUidSender {
+        DuplicateUidSender(
+            uid(),
+            Channel::WebSocket(ConnectionId::new(number)),
+            Identity::Anonymous,
+            [10, 0, 0, 1].into(),
+        )
     }
 
     #[test]
-    fn new_uid_is_confirmed_once_and_expires_after_ten_minutes() {
-        // AMB-13
-        let start = Instant::now();
-        let mut renamings = RenamedUids::new(10);
-        renamings.record(uid(1), uid(100), Channel::Http, start);
-        renamings.record(uid(2), uid(100), Channel::Http, start + Duration::from_secs(1));
-        assert_eq!(renamings.confirm_use(uid(1)), Some(uid(100)));
-        assert_eq!(renamings.confirm_use(uid(1)), None, "it is in use");
-        assert_eq!(renamings.previous_uid(uid(1)), Some(uid(100)), "it is known all the same (CSR-11)");
-        renamings.record(uid(3), uid(100), Channel::Http, start + RETENTION);
-        assert_eq!(renamings.previous_uid(uid(1)), None);
-        assert_eq!(renamings.confirm_use(uid(2)), Some(uid(100)), "a second is left");
-        renamings.record(uid(4), uid(100), Channel::Http, start + RETENTION + RETENTION);
-        assert_eq!(renamings.confirm_use(uid(3)), None);
+    fn previous_uid_is_known_for_ten_minutes() {
+        // AMB-13, CSR-11
+        let (start, mut renamed) = (Instant::now(), RenamedUids::new(10));
+        let first = renamed.assign(socket(1), start);
+        let second = renamed.assign(socket(2), start + Duration::from_secs(1));
+        renamed.confirm_use(first);
+        assert_eq!(renamed.previous_uid(first), Some(uid()), "also after its first use");
+        renamed.assign(socket(3), start + RETENTION);
+        assert_eq!([first, second].map(|new| renamed.previous_uid(new)), [None, Some(uid())]);
     }
 
     #[test]
     fn renamed_uids_keeps_only_the_newest_entries() {
-        let now = Instant::now();
-        let mut renamings = RenamedUids::new(3);
-        for number in 0..200 {
-            renamings.record(uid(number), uid(250), Channel::Http, now);
-            let sender = DuplicateUidSender { uid: uid(number), origin: SenderOrigin::WebSocket(ConnectionId::new(1)) };
-            renamings.assign(sender, now);
-            assert!(
-                renamings.assigned.len() <= 3 && renamings.previous_uids.len() <= 3 && renamings.pending.len() <= 3
-            );
-        }
-        assert_eq!(renamings.confirm_use(uid(197)), None);
-        assert_eq!(renamings.confirm_use(uid(199)), Some(uid(250)));
+        let (now, mut renamed) = (Instant::now(), RenamedUids::new(3));
+        let all: Vec<_> = (0..200).map(|number| renamed.assign(socket(number), now)).collect();
+        assert!(renamed.assigned.keys().eq(&all[197..]));
+        assert_eq!(renamed.pending.len(), 3);
     }
 
     #[test]
     fn duplicate_sender_gets_the_same_new_uid_until_it_uses_it() {
         // AMB-13
-        let start = Instant::now();
-        let mut renamings = RenamedUids::new(10);
-        let socket =
-            |number| DuplicateUidSender { uid: uid(100), origin: SenderOrigin::WebSocket(ConnectionId::new(number)) };
-        let poll = |host| {
-            let origin = SenderOrigin::Http(Identity::Anonymous, [10, 0, 0, host].into());
-            DuplicateUidSender { uid: uid(100), origin }
-        };
-        let mut told = |sender: &DuplicateUidSender, now| {
-            renamings.pending_uid(sender).unwrap_or_else(|| renamings.assign(sender.clone(), now))
-        };
-        let first = told(&socket(1), start);
-        assert_eq!(told(&socket(1), start), first);
-        let others = [socket(2), poll(1), poll(2)].map(|sender| told(&sender, start));
-        assert!(!others.contains(&first));
-        assert_eq!(told(&poll(2), start), others[2]);
-        assert_eq!(renamings.confirm_use(first), Some(uid(100)));
-        assert_eq!(renamings.pending_uid(&socket(1)), None, "it is another's now");
-        renamings.record(uid(9), uid(100), Channel::WebSocket(ConnectionId::new(3)), start + RETENTION);
-        assert_eq!(renamings.pending_uid(&poll(2)), None, "too long ago");
-        assert_eq!(renamings.pending_uid(&socket(3)), Some(uid(9)), "whoever has told it");
+        let (start, mut renamed) = (Instant::now(), RenamedUids::new(10));
+        let poll = |host| DuplicateUidSender(uid(), Channel::Http, Identity::Anonymous, [10, 0, 0, host].into());
+        let senders = [socket(1), socket(2), poll(1), poll(2)];
+        let assigned = senders.clone().map(|sender| renamed.assign(sender, start));
+        assert_eq!(senders.map(|sender| renamed.pending_uid(&sender)), assigned.map(Some));
+        renamed.confirm_use(assigned[0]);
+        assert_eq!(renamed.pending_uid(&socket(1)), None, "in use");
+        let by_session = InstanceUid::generate();
+        renamed.record(by_session, uid(), Some(socket(3)), start + RETENTION);
+        assert_eq!(renamed.pending_uid(&poll(2)), None, "expired");
+        assert_eq!(renamed.pending_uid(&socket(3)), Some(by_session));
     }
 }

@@ -30,10 +30,12 @@ const TEXT_RATE: Rate = Rate { burst: 5, interval: Duration::from_secs(10) };
 
 /// The state of the text of one agent.
 #[derive(Debug, Default)]
-pub(super) struct KeptEffectiveConfig {
+pub struct KeptEffectiveConfig {
     submitted: Option<Box<SubmittedText>>,
     requested_at: Option<Instant>,
     accepted_texts: TokenBucket,
+    /// A result that the store has reported before [`Self::record_submission`] was called.
+    early_result: Option<EffectiveConfigStorageResult>,
 }
 
 /// A text that was submitted to the store.
@@ -52,7 +54,7 @@ struct SubmittedText {
 impl KeptEffectiveConfig {
     /// Returns whether to submit a text that the agent has just reported. If so, the text counts towards the agent's
     /// limit.
-    pub(super) fn accept(&mut self, fleet: &FleetEntry, reported: &EffectiveConfigSummary, now: Instant) -> bool {
+    pub fn accept(&mut self, fleet: &FleetEntry, reported: &EffectiveConfigSummary, now: Instant) -> bool {
         if let Some(submitted) = self.of(fleet, reported) {
             match submitted.result {
                 TextView::Unknown
@@ -61,12 +63,15 @@ impl KeptEffectiveConfig {
                 TextView::NotStored(NotStored::TooMany | NotStored::Refused) => {}
             }
         }
-        self.submitted = None;
-        self.accepted_texts.try_take(TEXT_RATE, now).is_ok()
+        (self.submitted, self.early_result) = (None, None);
+        let is_accepted = self.accepted_texts.try_take(TEXT_RATE, now).is_ok();
+        // Do not ask for the text again while the bridge submits it.
+        self.requested_at = is_accepted.then_some(now).or(self.requested_at);
+        is_accepted
     }
 
     /// Records the result of submitting a text. If the queue was full, the agent is asked for the text again later.
-    pub(super) fn record_submission(
+    pub fn record_submission(
         &mut self,
         fleet: &FleetEntry,
         reported: &EffectiveConfigSummary,
@@ -90,25 +95,31 @@ impl KeptEffectiveConfig {
             secret,
             result,
         }));
+        if let Some(result) = self.early_result.take() {
+            self.record_result(&result);
+        }
     }
 
     /// Handles the result for a text that was waiting. Returns whether it is the last submitted text.
-    pub(super) fn record_result(&mut self, result: &EffectiveConfigStorageResult) -> bool {
+    pub fn record_result(&mut self, result: &EffectiveConfigStorageResult) -> bool {
         let latest = self.submitted.as_mut().filter(|submitted| submitted.secret.as_ref() == Some(&result.secret));
-        let Some(submitted) = latest else { return false };
+        let Some(submitted) = latest else {
+            self.early_result = Some(result.clone());
+            return false;
+        };
         let secret = Arc::clone(&result.secret);
         submitted.result = result.not_stored.map_or(TextView::Stored { secret }, TextView::NotStored);
         true
     }
 
     /// Forgets the submitted text, so that the agent is asked for it as soon as possible.
-    pub(super) fn forget(&mut self) {
+    pub fn forget(&mut self) {
         self.submitted = None;
         self.requested_at = None;
     }
 
     /// Handles deleted Secrets. Returns whether one of them contained the text.
-    pub(super) fn handle_deleted_secrets(&mut self, secrets: &BTreeSet<ObjectKey>) -> bool {
+    pub fn handle_deleted_secrets(&mut self, secrets: &BTreeSet<ObjectKey>) -> bool {
         let is_lost = self.submitted.as_ref().is_some_and(|submitted| {
             matches!(&submitted.result, TextView::Stored { secret }
                 if secrets.contains(&ObjectKey::new(&submitted.namespace, &**secret)))
@@ -119,47 +130,30 @@ impl KeptEffectiveConfig {
         is_lost
     }
 
-    /// Returns whether to ask the agent for its text, which it must have reported before. If so, records the time of
-    /// the request.
-    pub(super) fn request_text(
-        &mut self,
-        fleet: Option<&FleetEntry>,
-        reported: Option<&EffectiveConfigSummary>,
-        now: Instant,
-    ) -> bool {
-        let is_due = self.is_request_due(fleet, reported, now);
+    /// Returns whether to ask the agent for its text: it is missing, and the agent was not asked for it recently. If so,
+    /// records the time of the request.
+    pub fn request_text(&mut self, fleet: &FleetEntry, reported: &EffectiveConfigSummary, now: Instant) -> bool {
+        let is_due = self.next_request_at().is_none_or(|at| at <= now) && self.of(fleet, reported).is_none();
         if is_due {
             self.requested_at = Some(now);
         }
         is_due
     }
 
-    /// Returns whether the agent's text is missing and the agent was not asked for it recently.
-    pub(super) fn is_request_due(
-        &self,
-        fleet: Option<&FleetEntry>,
-        reported: Option<&EffectiveConfigSummary>,
-        now: Instant,
-    ) -> bool {
-        let Some((fleet, reported)) = fleet.filter(|fleet| stores_texts(fleet)).zip(reported) else { return false };
-        let was_asked = self.requested_at.is_some_and(|asked| now.saturating_duration_since(asked) < REQUEST_INTERVAL);
-        !was_asked && self.of(fleet, reported).is_none()
-    }
-
     /// Returns when the agent may be asked again.
-    pub(super) fn next_request_at(&self) -> Option<Instant> {
+    pub fn next_request_at(&self) -> Option<Instant> {
         self.requested_at.map(|asked| asked + REQUEST_INTERVAL)
     }
 
     /// Returns the name of the Secret that contains the text or will contain it.
     #[cfg(test)]
-    pub(super) fn secret(&self) -> Option<Arc<str>> {
+    pub fn secret(&self) -> Option<Arc<str>> {
         self.submitted.as_ref()?.secret.clone()
     }
 
     /// Returns what the status shows of the effective configuration.
-    pub(super) fn view(
-        &self,
+    pub fn view(
+        kept: Option<&Self>,
         fleet: Option<&FleetEntry>,
         reported: Option<&EffectiveConfigSummary>,
     ) -> EffectiveConfigView {
@@ -167,7 +161,7 @@ impl KeptEffectiveConfig {
             Some(EffectiveConfigDetail::None) => EffectiveConfigView::None,
             Some(EffectiveConfigDetail::Hash) | None => EffectiveConfigView::Hash,
             Some(EffectiveConfigDetail::Stored) => {
-                let submitted = fleet.zip(reported).and_then(|(fleet, reported)| self.of(fleet, reported));
+                let submitted = fleet.zip(reported).and_then(|(fleet, reported)| kept?.of(fleet, reported));
                 let text = submitted.map(|submitted| submitted.result.clone());
                 EffectiveConfigView::Stored(text.unwrap_or(TextView::Unknown))
             }
@@ -184,7 +178,7 @@ impl KeptEffectiveConfig {
 
 /// Returns whether the fleet stores the texts of its agents. This replica must first know the fleet's secrets, because
 /// it has to redact them.
-pub(super) fn stores_texts(fleet: &FleetEntry) -> bool {
+pub fn stores_texts(fleet: &FleetEntry) -> bool {
     fleet.effective_config == EffectiveConfigDetail::Stored && fleet.secrets_are_loaded()
 }
 
@@ -203,7 +197,7 @@ mod tests {
         FleetEntry::new(&fleet, offering).expect("a fleet")
     }
 
-    fn keeping_fleet() -> FleetEntry {
+    fn storing_fleet() -> FleetEntry {
         fleet("Stored", "uid", Offering::NoRevision)
     }
 
@@ -229,15 +223,15 @@ mod tests {
     fn stored_text_is_shown_only_for_the_same_configuration_and_fleet() {
         let unknown = EffectiveConfigView::Stored(TextView::Unknown);
         let shown = EffectiveConfigView::Stored(TextView::Stored { secret: "opamp-effective-1".into() });
-        let mut keeping = KeptEffectiveConfig::default();
-        let (fleet_here, config) = (keeping_fleet(), reported(1));
-        assert_eq!(keeping.view(Some(&fleet_here), Some(&config)), unknown);
-        assert!(keeping.accept(&fleet_here, &config, Instant::now()));
-        keeping.record_submission(&fleet_here, &config, waits(), Instant::now());
-        assert_eq!(keeping.view(Some(&fleet_here), Some(&config)), unknown);
-        assert!(!keeping.record_result(&result("opamp-effective-2", None)), "of a previous text");
-        assert_eq!(keeping.view(Some(&fleet_here), Some(&config)), unknown);
-        assert!(keeping.record_result(&result(SECRET, None)));
+        let mut state = KeptEffectiveConfig::default();
+        let (fleet_here, config) = (storing_fleet(), reported(1));
+        assert_eq!(KeptEffectiveConfig::view(Some(&state), Some(&fleet_here), Some(&config)), unknown);
+        assert!(state.accept(&fleet_here, &config, Instant::now()));
+        state.record_submission(&fleet_here, &config, waits(), Instant::now());
+        assert_eq!(KeptEffectiveConfig::view(Some(&state), Some(&fleet_here), Some(&config)), unknown);
+        assert!(!state.record_result(&result("opamp-effective-2", None)), "of a previous text");
+        assert_eq!(KeptEffectiveConfig::view(Some(&state), Some(&fleet_here), Some(&config)), unknown);
+        assert!(state.record_result(&result(SECRET, None)));
         let other = fleet("Stored", "other", Offering::NoRevision);
         let (hash, none) = (fleet("Hash", "uid", Offering::NoRevision), fleet("None", "uid", Offering::NoRevision));
         for (case, fleet, reported, expected) in [
@@ -249,18 +243,28 @@ mod tests {
             ("nothing is wanted", Some(&none), Some(reported(1)), EffectiveConfigView::None),
             ("no fleet", None, Some(reported(1)), EffectiveConfigView::Hash),
         ] {
-            assert_eq!(keeping.view(fleet, reported.as_ref()), expected, "{case}");
+            assert_eq!(KeptEffectiveConfig::view(Some(&state), fleet, reported.as_ref()), expected, "{case}");
         }
-        assert!(keeping.record_result(&result(SECRET, Some(NotStored::Refused))));
+        assert!(state.record_result(&result(SECRET, Some(NotStored::Refused))));
         let not = EffectiveConfigView::Stored(TextView::NotStored(NotStored::Refused));
-        assert_eq!(keeping.view(Some(&fleet_here), Some(&reported(1))), not);
-        assert!(keeping.record_result(&result(SECRET, None)), "a refusal may end");
+        assert_eq!(KeptEffectiveConfig::view(Some(&state), Some(&fleet_here), Some(&reported(1))), not);
+        assert!(state.record_result(&result(SECRET, None)), "a refusal may end");
+    }
+
+    #[test]
+    fn storage_result_may_arrive_before_the_submission_is_recorded() {
+        let (mut state, fleet) = (KeptEffectiveConfig::default(), storing_fleet());
+        assert!(state.accept(&fleet, &reported(1), Instant::now()));
+        state.record_result(&result(SECRET, None));
+        state.record_submission(&fleet, &reported(1), waits(), Instant::now());
+        let stored = EffectiveConfigView::Stored(TextView::Stored { secret: SECRET.into() });
+        assert_eq!(KeptEffectiveConfig::view(Some(&state), Some(&fleet), Some(&reported(1))), stored);
     }
 
     #[test]
     fn same_text_is_submitted_again_only_after_a_temporary_failure() {
         let now = Instant::now();
-        for (state, expected) in [
+        for (result, expected) in [
             (kept(), false),
             (waits(), false),
             (SubmitResult::Not(NotStored::TooLarge), false),
@@ -269,80 +273,65 @@ mod tests {
             (SubmitResult::Not(NotStored::Refused), true),
             (SubmitResult::QueueFull, true),
         ] {
-            let mut keeping = KeptEffectiveConfig::default();
-            keeping.record_submission(&keeping_fleet(), &reported(1), state.clone(), now);
-            assert_eq!(keeping.accept(&keeping_fleet(), &reported(1), now), expected, "{state:?}");
-            let mut keeping = KeptEffectiveConfig::default();
-            keeping.record_submission(&keeping_fleet(), &reported(1), state, now);
-            assert!(keeping.accept(&keeping_fleet(), &reported(2), now), "another text");
+            let mut state = KeptEffectiveConfig::default();
+            state.record_submission(&storing_fleet(), &reported(1), result.clone(), now);
+            assert_eq!(state.accept(&storing_fleet(), &reported(1), now), expected, "{result:?}");
+            let mut state = KeptEffectiveConfig::default();
+            state.record_submission(&storing_fleet(), &reported(1), result, now);
+            assert!(state.accept(&storing_fleet(), &reported(2), now), "another text");
         }
     }
 
     #[test]
     fn effective_config_submissions_are_rate_limited_per_agent() {
         let start = Instant::now();
-        let mut keeping = KeptEffectiveConfig::default();
+        let mut state = KeptEffectiveConfig::default();
         let mut taken = Vec::new();
         for second in 0..40_u8 {
             let now = start + Duration::from_secs(second.into());
-            if keeping.accept(&keeping_fleet(), &reported(second), now) {
-                keeping.record_submission(&keeping_fleet(), &reported(second), kept(), now);
+            if state.accept(&storing_fleet(), &reported(second), now) {
+                state.record_submission(&storing_fleet(), &reported(second), kept(), now);
                 taken.push(second);
             }
         }
         assert_eq!(taken, [0, 1, 2, 3, 4, 10, 20, 30]);
         let later = start + Duration::from_secs(40);
-        assert!(
-            keeping.request_text(Some(&keeping_fleet()), Some(&reported(39)), later),
-            "the last of them is asked for"
-        );
+        assert!(state.request_text(&storing_fleet(), &reported(39), later), "the last of them is asked for");
     }
 
     #[test]
     fn missing_effective_config_is_requested_at_most_every_15_minutes() {
         let start = Instant::now();
-        let stored = keeping_fleet();
+        let stored = storing_fleet();
         let unread = fleet("Stored", "uid", Offering::NotLoaded);
         let hash = fleet("Hash", "uid", Offering::NoRevision);
-        for (case, fleet, reported, expected) in [
-            ("wanted", Some(&stored), Some(reported(1)), true),
-            ("it has reported none", Some(&stored), None, false),
-            ("its hash alone is wanted", Some(&hash), Some(reported(1)), false),
-            ("the fleet's Secrets are not known", Some(&unread), Some(reported(1)), false),
-            ("no fleet", None, Some(reported(1)), false),
-        ] {
-            let mut keeping = KeptEffectiveConfig::default();
-            assert_eq!(keeping.request_text(fleet, reported.as_ref(), start), expected, "{case}");
-            assert!(!keeping.request_text(fleet, reported.as_ref(), start + Duration::from_secs(899)), "{case}, again");
-            let again = keeping.request_text(fleet, reported.as_ref(), start + Duration::from_secs(900));
-            assert_eq!(again, expected, "{case}, patience is over");
-        }
-        let mut keeping = KeptEffectiveConfig::default();
-        keeping.record_submission(&stored, &reported(1), SubmitResult::Not(NotStored::TooMany), start);
-        assert!(!keeping.request_text(Some(&stored), Some(&reported(1)), start), "it has reported it");
-        keeping.forget();
-        assert!(keeping.request_text(Some(&stored), Some(&reported(1)), start), "it is invited");
-        let mut keeping = KeptEffectiveConfig::default();
-        keeping.record_submission(&stored, &reported(1), SubmitResult::QueueFull, start);
+        assert_eq!([&stored, &unread, &hash].map(stores_texts), [true, false, false]);
+        let mut state = KeptEffectiveConfig::default();
+        let requests = [0, 899, 900]
+            .map(|seconds| state.request_text(&stored, &reported(1), start + Duration::from_secs(seconds)));
+        assert_eq!(requests, [true, false, true]);
+        let mut state = KeptEffectiveConfig::default();
+        state.record_submission(&stored, &reported(1), SubmitResult::Not(NotStored::TooMany), start);
+        assert!(!state.request_text(&stored, &reported(1), start), "it has reported it");
+        state.forget();
+        assert!(state.request_text(&stored, &reported(1), start), "the store has space again");
+        let mut state = KeptEffectiveConfig::default();
+        state.record_submission(&stored, &reported(1), SubmitResult::QueueFull, start);
         for (seconds, expected) in [(899, false), (900, true)] {
             let now = start + Duration::from_secs(seconds);
-            assert_eq!(
-                keeping.request_text(Some(&stored), Some(&reported(1)), now),
-                expected,
-                "queue full, {seconds} s"
-            );
+            assert_eq!(state.request_text(&stored, &reported(1), now), expected, "queue full, {seconds} s");
         }
     }
 
     #[test]
     fn deleted_secret_triggers_a_new_text_request() {
         let secret = |namespace: &str, name: &str| BTreeSet::from([ObjectKey::new(namespace, name)]);
-        let mut keeping = KeptEffectiveConfig::default();
-        assert!(!keeping.handle_deleted_secrets(&secret("telemetry", "opamp-effective-1")));
-        keeping.record_submission(&keeping_fleet(), &reported(1), kept(), Instant::now());
-        assert!(!keeping.handle_deleted_secrets(&secret("telemetry", "opamp-effective-2")));
-        assert!(!keeping.handle_deleted_secrets(&secret("elsewhere", "opamp-effective-1")));
-        assert!(keeping.handle_deleted_secrets(&secret("telemetry", "opamp-effective-1")));
-        assert!(keeping.request_text(Some(&keeping_fleet()), Some(&reported(1)), Instant::now()));
+        let mut state = KeptEffectiveConfig::default();
+        assert!(!state.handle_deleted_secrets(&secret("telemetry", "opamp-effective-1")));
+        state.record_submission(&storing_fleet(), &reported(1), kept(), Instant::now());
+        assert!(!state.handle_deleted_secrets(&secret("telemetry", "opamp-effective-2")));
+        assert!(!state.handle_deleted_secrets(&secret("elsewhere", "opamp-effective-1")));
+        assert!(state.handle_deleted_secrets(&secret("telemetry", "opamp-effective-1")));
+        assert!(state.request_text(&storing_fleet(), &reported(1), Instant::now()));
     }
 }

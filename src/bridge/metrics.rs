@@ -8,15 +8,15 @@ use prometheus_client::{
 /// The metrics of the bridge.
 #[derive(Clone, Debug, Default)]
 pub struct SessionMetrics {
-    pub(super) sessions: Gauge,
-    pub(super) sessions_refused: Counter,
-    pub(super) messages_rejected: Counter,
-    pub(super) agents_disconnected: Counter,
-    pub(super) pending_refused: Counter,
-    pub(super) agents_reidentified: Counter,
-    pub(super) pushes: Counter,
-    pub(super) requests: Counter,
-    pub(super) requests_refused: Counter,
+    pub sessions: Gauge,
+    pub sessions_refused: Counter,
+    pub messages_rejected: Counter,
+    pub agents_disconnected: Counter,
+    pub pending_refused: Counter,
+    pub agents_reidentified: Counter,
+    pub pushes: Counter,
+    pub requests: Counter,
+    pub requests_refused: Counter,
 }
 
 impl SessionMetrics {

@@ -1,9 +1,6 @@
 //! Handles the calls of the server: messages, pongs, pushes and closed connections.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -12,29 +9,27 @@ use opamp::{
     InstanceUid,
     heartbeat::Heartbeat,
     inbound::{Inbound, decode},
-    offers::Offer,
-    session::{self, Channel, Outbound},
+    session::{self, Channel},
     time::Now,
     violation::Violation,
 };
 use opamp_server::{
-    Agents, AuthenticatedClient, Connection, ConnectionAction, ConnectionRefusal, ConnectionTransport, Exchange, Peer,
+    Agents, AuthenticatedClient, CloseReason, Connection, ConnectionAction, ConnectionRefusal, Exchange, Peer, now,
 };
 
 use super::{
     Bridge,
-    access::{LocalKnowledge, refuse},
-    agent_state::{AgentObjectWait, AgentState},
-    authorize::AuthorizationError,
-    channel_of,
-    connections::AgentRegistration,
-    now, retry_after,
-    secret_redactor::redact,
+    agent_state::{AgentState, PreviousUid},
+    authorize::{AuthorizationError, UidConflict},
+    client::AgentClient,
+    connections::{AgentRegistration, Detachment},
+    disconnect::{DisconnectReason, RETRY_AFTER_DENIAL, RETRY_AFTER_OVERLOAD, unavailable},
+    duplicate_uid::DuplicateUidSender,
+    pending_approvals::ApprovalWait,
+    registry::AgentSlot,
+    update::AgentUpdate,
 };
-use crate::{agent_status::queue::Urgency, fleets::Catalog};
-
-/// Maximum time that an agent's heartbeats take the fast path.
-const MAX_FAST_PATH: Duration = Duration::from_secs(3600);
+use crate::authentication::audit::AccessOutcome;
 
 impl Agents for Bridge {
     fn authenticate<'a>(
@@ -42,20 +37,20 @@ impl Agents for Bridge {
         request: &'a Parts,
         peer: &'a Peer,
     ) -> BoxFuture<'a, Result<Arc<dyn AuthenticatedClient>, ConnectionRefusal>> {
-        Box::pin(async { Ok(self.credentials.authenticate(&request.headers, peer, now()).await? as _) })
+        Box::pin(async { Ok(self.parts.credentials.authenticate(&request.headers, peer, now()).await? as _) })
     }
 
     fn heartbeat(&self, connection: &Connection, payload: &[u8], now: Now) -> Option<InstanceUid> {
         let heartbeat = Heartbeat::read(payload)?;
-        let is_taken = self.sessions.with_fast_path(heartbeat.uid, |state| {
+        let earlier_deadline = self.sessions.inspect(heartbeat.uid, |state| {
             let is_taken = state.fast_path_until.is_some_and(|until| now.instant < until)
                 && state.session.take_heartbeat(&heartbeat, connection.id, now.instant);
-            if is_taken {
-                self.deadlines.set(heartbeat.uid, state.deadline(), &mut state.timer);
-            }
-            is_taken
+            is_taken.then(|| state.schedule_deadline())
         });
-        (is_taken == Some(true)).then_some(heartbeat.uid)
+        if let Some(deadline) = earlier_deadline.flatten()? {
+            self.deadlines.add(deadline, heartbeat.uid);
+        }
+        Some(heartbeat.uid)
     }
 
     fn receive(&self, connection: &Arc<Connection>, payload: Bytes, now: Now) -> Exchange {
@@ -66,19 +61,16 @@ impl Agents for Bridge {
                 _ => return self.reject_message(connection, &violation, now),
             },
         };
-        let uid = inbound.uid;
-        let registration = match connection.transport {
-            ConnectionTransport::WebSocket => self.connections.add_agent(connection, uid),
-            ConnectionTransport::Http => AgentRegistration::Added,
-        };
+        let (uid, client) = (inbound.uid, AgentClient::of(connection));
+        let registration = self.connections.add_agent(connection, uid);
         if registration == AgentRegistration::TooMany {
-            return refuse(uid, "this connection already has the maximum number of agents", retry_after());
+            return retry_later(uid, "this connection already has the maximum number of agents", RETRY_AFTER_OVERLOAD);
         }
-        self.process(connection, inbound, registration, now).unwrap_or_else(|error| {
+        self.process(&client, inbound, registration, now).unwrap_or_else(|error| {
             if registration == AgentRegistration::Added {
-                self.connections.remove_agent(connection.id, uid);
+                self.connections.detach(connection.id, uid, Detachment::KeepOpen);
             }
-            self.reject(connection, uid, registration, error, now)
+            self.reject(&client, uid, registration, error)
         })
     }
 
@@ -88,39 +80,26 @@ impl Agents for Bridge {
         Exchange { send: vec![reply], violation: Some(violation.clone()), ..Exchange::default() }
     }
 
-    fn pending_messages(&self, connection: &Arc<Connection>, now: Now) -> Exchange {
-        let catalog = self.catalog.load();
-        let due = self.connections.take_due(connection.id, catalog.generation());
-        let mut send = due.outbox;
-        for uid in due.agents {
-            send.extend(self.push(connection, uid, &catalog, now));
+    fn pending_messages(&self, connection: &Arc<Connection>, _now: Now) -> Exchange {
+        let due = self.connections.take_due(connection.id, self.parts.catalog.load().generation());
+        let (mut send, client) = (due.outbox, AgentClient::of(connection));
+        for slot in due.agents.into_iter().filter_map(|uid| self.sessions.find(uid)) {
+            send.extend(self.update_slot(&slot, Some(&client), |update| update.push(connection.id)).1);
         }
         self.metrics.pushes.inc_by(send.len() as u64);
         Exchange { send, ..Exchange::default() }
     }
 
-    fn pong(&self, connection: &Arc<Connection>, now: Now) -> Exchange {
-        let mut send = Vec::new();
+    fn pong(&self, connection: &Arc<Connection>, _now: Now) -> Exchange {
         for uid in self.connections.agents(connection.id) {
-            let pushed = self.sessions.update(uid, |state| {
-                let is_its_own = state.session.liveness().channel() == Some(Channel::WebSocket(connection.id));
-                if is_its_own && state.status_claim.confirm_alive() {
-                    self.schedule_write(state, Some(Urgency::Connection));
-                }
-                let effects = state.session.pong(connection.id);
-                self.apply_effects(state, effects, Some(connection), now)
-            });
-            send.extend(pushed.into_iter().flatten());
+            self.update(uid, |update| update.pong(connection.id));
         }
-        Exchange { send, ..Exchange::default() }
+        Exchange::default()
     }
 
-    fn connection_closed(&self, connection: &Arc<Connection>, now: Now) {
+    fn connection_closed(&self, connection: &Arc<Connection>, _now: Now) {
         for uid in self.connections.remove_connection(connection.id) {
-            self.sessions.update(uid, |state| {
-                let effects = state.session.socket_closed(connection.id, now);
-                self.apply_effects(state, effects, None, now)
-            });
+            self.update(uid, |update| update.socket_closed(connection.id));
         }
     }
 }
@@ -129,121 +108,127 @@ impl Bridge {
     /// Processes a message and creates the reply, if the client may connect for the agent.
     fn process(
         &self,
-        connection: &Arc<Connection>,
+        client: &AgentClient,
         inbound: Inbound,
         registration: AgentRegistration,
         now: Now,
     ) -> Result<Exchange, AuthorizationError> {
         let uid = inbound.uid;
-        if self.sessions.with_fast_path(uid, |_| ()).is_none() {
-            // Do not create a session for a client that is not admitted.
-            let local = LocalKnowledge { principal: None, previous_uid: self.renamed_uids.lock().previous_uid(uid) };
-            self.authorize(connection, uid, registration, local, now)?;
-        }
-        self.confirm_new_uid(uid);
-        let result = self.sessions.update_or_create(
-            uid,
-            crate::bridge::principal_of(connection).share_key(connection.remote.ip()),
-            || AgentState::new(uid, &self.agent_cache.get(&uid), self.settings.http_silence),
-            |state| -> Result<_, AuthorizationError> {
-                if state.previous_uid_until.take_if(|until| *until <= now.instant).is_some() {
-                    state.previous_uid = None;
-                }
-                state.previous_uid = self.renamed_uids.lock().previous_uid(uid).or(state.previous_uid);
-                // Decide while the session is locked, so that a change of the cache at the same time finds the admitted
-                // client.
-                self.authorize(connection, uid, registration, state.local_knowledge(), now)?;
-                self.restore_previous_uid(state, &crate::bridge::principal_of(connection).identity, now);
-                state.set_denial(None);
-                self.replace_older_connection(state, connection, now);
-                let reply = self.answer_admitted(state, connection, inbound, now);
-                Ok((reply, state.has_no_place()))
-            },
-        );
-        let (reply, has_no_place) = result.unwrap_or(Err(AuthorizationError::NoCapacity))?;
-        if has_no_place {
-            // Keep nothing about an agent that cannot even wait for approval.
-            self.sessions.drop_if(uid, AgentState::has_no_place);
-        }
-        Ok(reply)
-    }
-
-    /// Processes a message from an admitted client.
-    fn answer_admitted(
-        &self,
-        state: &mut AgentState,
-        connection: &Arc<Connection>,
-        mut inbound: Inbound,
-        now: Now,
-    ) -> Exchange {
-        let (catalog, channel) = (self.catalog.load(), channel_of(connection));
-        Self::request_missing_text(state, now);
-        redact(&mut inbound.message, &state.assignment.quotable(&catalog), || self.private_key_redactor(inbound.uid));
-        inbound.remote = Some(connection.remote);
-        let mut receipt = state.session.receive(inbound, channel, now);
-        let is_from_agent = receipt.is_from_agent();
-        // This must precede the look-up of the offer, which depends on the client's identity.
-        self.record_connection(state, Some(connection).filter(|_| is_from_agent));
-        if receipt.has_new_attributes() {
-            state.assignment.invalidate();
-        }
-        if state.was_seen() {
-            self.refresh(state, &catalog, now);
-        }
-        let request = self.check_certificate_request(state, &mut receipt, now);
-        let offer = if receipt.takes_offer() { state.offer() } else { Offer::default() };
-        let mut effects = state.session.answer(receipt, &offer, now);
-        let violation = effects.violation.take();
-        if let Some(request) = request.filter(|_| effects.certificate_request.take().is_some()) {
-            self.queue_request(state, request, now);
-        }
-        let replies = self.apply_effects(state, effects, Some(connection), now);
-        if is_from_agent && state.session.liveness().channel() == Some(channel) {
-            let comes_back = state.reclaim_status(&self.settings.owner);
-            let is_due = (state.awaits_second_poll || self.has_low_priority(state)).then_some(Urgency::Other);
-            self.schedule_write(state, comes_back.or(is_due));
-        }
-        let is_involved = state.session.uses_channel(channel) && state.object_wait != AgentObjectWait::LimitReached;
-        if !is_involved {
-            self.connections.remove_agent(connection.id, state.session.uid());
-        }
-        let send = self.missing_object_refusal(state, now).map_or(replies, |refusal| vec![refusal]);
-        let is_acknowledged = matches!(&*send, [reply] if reply.is_acknowledgement());
-        if is_acknowledged && is_from_agent && violation.is_none() && is_involved {
-            state.fast_path_until = self.compute_fast_path_until(state, now);
-        }
-        Exchange { send, instance_uid: Some(state.session.uid()), violation, then: ConnectionAction::Continue }
-    }
-
-    /// Returns until when the agent's heartbeats need only an acknowledgement, unless something else changes the
-    /// agent's state before. `None` if the next heartbeat may already need more.
-    fn compute_fast_path_until(&self, state: &AgentState, now: Now) -> Option<Instant> {
-        let needs_object =
-            state.object_wait != AgentObjectWait::No || state.awaits_second_poll || self.has_low_priority(state);
-        let (fleet, reported) = (state.admitting_fleet(), state.session.record().effective_config.as_ref());
-        let needs_text = state.effective_config.is_request_due(fleet.map(AsRef::as_ref), reported, now.instant);
-        if needs_object || needs_text || !state.status_claim.is_ours() {
-            return None;
-        }
-        let valid_for = state.principal()?.expires.map(|expires| expires.duration_since(now.wall));
-        let expires = valid_for.and_then(|valid_for| now.instant.checked_add(valid_for.try_into().unwrap_or_default()));
-        let changes = [state.session.next_retry(now.instant), state.effective_config.next_request_at(), expires];
-        let next = changes.into_iter().flatten().filter(|at| *at > now.instant).min();
-        Some(next.unwrap_or(now.instant + MAX_FAST_PATH))
-    }
-
-    /// Returns the messages to push to an agent on this connection.
-    fn push(&self, connection: &Arc<Connection>, uid: InstanceUid, catalog: &Catalog, now: Now) -> Vec<Outbound> {
-        let pushed = self.sessions.update(uid, |state| {
-            if state.session.liveness().channel() != Some(Channel::WebSocket(connection.id)) {
-                return Vec::new();
-            }
-            self.refresh(state, catalog, now);
-            Self::request_missing_text(state, now);
-            let offer = state.offer();
-            let effects = state.session.push(&offer, now);
-            self.apply_effects(state, effects, Some(connection), now)
+        // The reference keeps the registry from dropping the session.
+        let slot = self.sessions.find(uid).map_or_else(|| self.create_session(client, uid, registration), Ok)?;
+        let request = self.parse_request(&inbound);
+        let (result, send) = self.update_slot(&slot, Some(client), |update| {
+            update.admit(client, registration).map(|()| update.receive(client, inbound, request))
         });
-        pushed.unwrap_or_default()
+        let (violation, state) = (result?, slot.lock());
+        let (approval, uses_channel) = (state.approval.clone(), state.session.uses_channel(client.channel()));
+        drop(state);
+        drop(slot);
+        if matches!(approval, ApprovalWait::LimitReached) {
+            // Keep nothing about an agent that cannot even wait for approval.
+            self.sessions
+                .drop_if(uid, |state| matches!(state.approval, ApprovalWait::LimitReached) && state.object.is_none());
+        }
+        if uses_channel && self.sessions.find(uid).is_some() {
+            // The action of an earlier decision may have detached the agent in the meantime.
+            self.connections.add_agent(&client.connection, uid);
+        } else {
+            self.connections.detach(client.connection.id, uid, Detachment::KeepOpen);
+        }
+        let mut exchange = Exchange { send, instance_uid: Some(uid), violation, then: ConnectionAction::Continue };
+        if let Some(reason) = approval.refusal(now.instant) {
+            self.metrics.pending_refused.inc();
+            exchange.send = vec![unavailable(uid, reason, RETRY_AFTER_OVERLOAD)];
+        }
+        Ok(exchange)
     }
+
+    /// Creates the session of an agent, if the client may connect for it.
+    fn create_session(
+        &self,
+        client: &AgentClient,
+        uid: InstanceUid,
+        registration: AgentRegistration,
+    ) -> Result<AgentSlot, AuthorizationError> {
+        let share_key = client.principal.share_key(client.connection.remote.ip());
+        let inputs = self.read_inputs(uid, share_key, vec![Arc::clone(&client.principal)]);
+        let mut state = AgentState::new(uid, share_key, &inputs.objects, self.settings.http_silence);
+        let previous = self.renamed_uids.lock().previous_uid(uid);
+        state.previous_uid = previous.map(|uid| Box::new(PreviousUid { uid, until: None }));
+        AgentUpdate::begin(&mut state, &inputs, None).admit(client, registration)?;
+        let slot = self.sessions.insert(state).ok_or(AuthorizationError::NoCapacity)?;
+        if let Some(previous) = previous {
+            self.renamed_uids.lock().confirm_use(uid);
+            self.update(previous, |update| update.confirm_new_uid(uid));
+        }
+        Ok(slot)
+    }
+
+    /// Returns the reply to a message that the session does not process.
+    fn reject(
+        &self,
+        client: &AgentClient,
+        uid: InstanceUid,
+        registration: AgentRegistration,
+        error: AuthorizationError,
+    ) -> Exchange {
+        let reason = match error {
+            AuthorizationError::NoAccess(reason) => reason,
+            AuthorizationError::UidTaken(conflict) => return self.assign_new_uid(client, uid, registration, conflict),
+            AuthorizationError::NoCapacity => {
+                self.metrics.sessions_refused.inc();
+                return retry_later(
+                    uid,
+                    "the server has reached its limit of agents; try again later",
+                    RETRY_AFTER_OVERLOAD,
+                );
+            }
+        };
+        self.metrics.messages_rejected.inc();
+        let ((word, text), is_invalid) = (reason.texts(), reason == DisconnectReason::CredentialInvalid);
+        let outcome = if is_invalid { AccessOutcome::Disconnected } else { AccessOutcome::Refused };
+        self.access_log.refused(&client.decision(uid, outcome, word), now().instant);
+        if is_invalid && client.channel() != Channel::Http {
+            return Exchange { then: ConnectionAction::Close(CloseReason::Revoked), ..Exchange::default() };
+        }
+        retry_later(uid, text, if is_invalid { RETRY_AFTER_OVERLOAD } else { RETRY_AFTER_DENIAL })
+    }
+
+    /// Tells the client to use another instance UID, because this one belongs to another agent. If the connection
+    /// already carried this instance UID and has not got a new one, it is an older connection that the agent has left.
+    fn assign_new_uid(
+        &self,
+        client: &AgentClient,
+        uid: InstanceUid,
+        registration: AgentRegistration,
+        conflict: UidConflict,
+    ) -> Exchange {
+        let sender = DuplicateUidSender::of(uid, client);
+        let pending = self.renamed_uids.lock().pending_uid(&sender);
+        if pending.is_none() {
+            if registration == AgentRegistration::AlreadyPresent {
+                self.update(uid, |update| {
+                    if update.state.session.channel() == Some(client.channel()) {
+                        update.disconnect(DisconnectReason::Superseded);
+                    }
+                });
+                self.connections.detach(client.connection.id, uid, DisconnectReason::Superseded.detachment(uid));
+                return Exchange { instance_uid: Some(uid), ..Exchange::default() };
+            }
+            self.audit_new_uid(uid, client, conflict.audit_reason());
+        }
+        let new_uid = match conflict {
+            UidConflict::IssuedTo(owner) => owner,
+            UidConflict::CertificateInUse | UidConflict::OtherIdentity => {
+                pending.unwrap_or_else(|| self.renamed_uids.lock().assign(sender, now().instant))
+            }
+        };
+        Exchange { send: vec![session::assign_new_uid(uid, new_uid)], instance_uid: Some(uid), ..Exchange::default() }
+    }
+}
+
+/// Returns the reply that tells an agent to retry later. `instance_uid` tells the server that the agent has reported,
+/// so that the connection stays open.
+fn retry_later(uid: InstanceUid, reason: &str, retry_after: Duration) -> Exchange {
+    Exchange { send: vec![unavailable(uid, reason, retry_after)], instance_uid: Some(uid), ..Exchange::default() }
 }

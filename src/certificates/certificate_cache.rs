@@ -134,23 +134,6 @@ impl CertificateCache {
         self.known.read().objects.get(key).cloned()
     }
 
-    /// Returns the certificate to offer to the agent as a member of this fleet. Among the valid certificates, prefers
-    /// those whose key the agent generated, then the newest. The result stays the same until the certificate is
-    /// renewed, so that the offer does not change.
-    #[must_use]
-    pub fn certificate_to_offer(
-        &self,
-        agent: &InstanceUid,
-        namespace: &str,
-        fleet: &str,
-        trust: &TrustSnapshot,
-        now: Timestamp,
-    ) -> Option<(Arc<AgentCertificate>, Arc<IssuedCertificateBundle>)> {
-        let secrets = self.of_agent_in(namespace, agent);
-        let best = best_certificate(secrets.iter().filter(|it| it.fleet == fleet), |issuer| trust.trusts(issuer), now)?;
-        Some((Arc::clone(best), best.issued.clone()?))
-    }
-
     /// Identifies the holder of a certificate. The client has proved in the TLS handshake that it owns the key. One of
     /// the operator's CAs must have signed the certificate. A certificate from an external issuer must be identical to
     /// the one in the Secret of its holder, because the operator does not trust the names that this issuer writes.
@@ -293,14 +276,29 @@ fn reduce(secret: &Secret, ca: &mut Arc<str>) -> Option<Arc<AgentCertificate>> {
     Some(Arc::new(read))
 }
 
+/// Returns the certificate to offer to the agent as a member of this fleet. Among the valid certificates, prefers
+/// those whose key the agent generated, then the newest. The result stays the same until the certificate is
+/// renewed, so that the offer does not change.
+#[must_use]
+pub fn certificate_to_offer(
+    of_agent: &[Arc<AgentCertificate>],
+    namespace: &str,
+    fleet: &str,
+    trust: &TrustSnapshot,
+    now: Timestamp,
+) -> Option<(Arc<AgentCertificate>, Arc<IssuedCertificateBundle>)> {
+    let of_fleet = of_agent.iter().filter(|it| it.key.namespace == namespace && it.fleet == fleet);
+    let best = best_certificate(of_fleet, |issuer| trust.trusts(issuer), now)?;
+    Some((Arc::clone(best), best.issued.clone()?))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::certificates::{
         ca::CertificateAuthority,
         config_maps::TrustedAuthorities,
-        key::PrivateKey,
-        key::PublicKey,
+        key::{PrivateKey, PublicKey},
         tests::{
             at, authority,
             certificate_secret::{holder, patched, request},
@@ -365,13 +363,24 @@ mod tests {
         ] {
             let certificates = CertificateCache::new(&Scope::All);
             secrets.into_iter().for_each(|secret| certificates.apply_event(&None, Event::Apply(secret.clone())));
-            let offered = certificates.certificate_to_offer(&uid(1), "telemetry", "edge", &trusting(&own), at(seconds));
+            let offered = certificate_to_offer(
+                &certificates.of_agent(&uid(1)),
+                "telemetry",
+                "edge",
+                &trusting(&own),
+                at(seconds),
+            );
             assert_eq!(offered.map(|(it, _)| it.key.name.clone()), expected.map(Secret::name_any), "{case}");
             for (namespace, fleet) in [("telemetry", "other"), ("bank", "edge")] {
                 assert!(
-                    certificates
-                        .certificate_to_offer(&uid(1), namespace, fleet, &trusting(&own), at(seconds))
-                        .is_none()
+                    certificate_to_offer(
+                        &certificates.of_agent(&uid(1)),
+                        namespace,
+                        fleet,
+                        &trusting(&own),
+                        at(seconds)
+                    )
+                    .is_none()
                 );
             }
         }

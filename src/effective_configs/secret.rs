@@ -12,7 +12,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
 use kube::{Resource, ResourceExt, core::PartialObjectMeta};
-use opamp::{offers::ConfigHash, reports::EffectiveConfigText};
+use opamp::{offers::OfferHash, reports::EffectiveConfigText};
 
 use super::redaction::{redact, scrub};
 use crate::{
@@ -83,7 +83,7 @@ impl Draft {
 
     fn new(files: BTreeMap<String, String>, fleet: &FleetEntry, size: usize) -> Self {
         let parts = files.iter().map(|(name, body)| (name.as_str(), "", body.as_bytes()));
-        let hash = ConfigHash::of_files(parts).to_string();
+        let hash = OfferHash::of_files(parts).to_string();
         let name = format!("{}{}", name_prefix(&fleet.uid), &hash[..10]);
         let mut data = BTreeMap::new();
         let mut renamed = BTreeMap::new();

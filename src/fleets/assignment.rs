@@ -207,11 +207,10 @@ fn precedence(fleet: &FleetEntry) -> (Reverse<i32>, jiff::Timestamp, &str, &str)
 
 #[cfg(test)]
 mod tests {
-    use opamp::reports::AttributeMap;
-
     use std::collections::BTreeMap;
 
     use jiff::Timestamp;
+    use opamp::reports::AttributeMap;
     use proptest::prelude::*;
 
     use super::*;

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{Resource, ResourceExt};
-use opamp::offers::ConfigHash;
+use opamp::offers::OfferHash;
 
 use super::{connection_settings::CredentialReference, revision_secret::owned_secret, secret_redactor::SecretRedactor};
 use crate::api::{agent_fleet::AgentFleet, enrollment::ENROLLMENT_TOKEN_TYPE};
@@ -192,7 +192,7 @@ fn parse_entry(key: &str, value: &[u8]) -> Option<(String, Credential)> {
 /// can contain a zero byte.
 fn digest(reference: &CredentialReference) -> String {
     let CredentialReference { kind, name, key } = reference;
-    ConfigHash::of(format!("{kind}\0{name}\0{key}").as_bytes()).to_string()
+    OfferHash::of(format!("{kind}\0{name}\0{key}").as_bytes()).to_string()
 }
 
 #[cfg(test)]

@@ -108,10 +108,9 @@ fn describe(error: &minijinja::Error, quoting: Quoting) -> TemplateError {
 
 #[cfg(test)]
 mod tests {
-    use opamp::reports::AttributeMap;
-
     use std::time::{Duration, Instant};
 
+    use opamp::reports::AttributeMap;
     use proptest::prelude::*;
 
     use super::*;

@@ -31,7 +31,8 @@ pub enum Channel {
 
 impl Channel {
     /// Returns the WebSocket of this channel. `None` for HTTP.
-    pub(super) fn socket(self) -> Option<ConnectionId> {
+    #[must_use]
+    pub fn socket(self) -> Option<ConnectionId> {
         if let Self::WebSocket(connection) = self { Some(connection) } else { None }
     }
 }

@@ -13,6 +13,9 @@ use super::{InstanceUid, messages::AgentToServer, text::truncate, violation::Vio
 /// Maximum length of a decoder error in bytes. The error names every message on the path to the fault and can get long.
 const DETAIL_LIMIT: usize = 256;
 
+/// Maximum length of a certificate request in bytes. One with an 8192-bit RSA key and a dozen names has 4 KiB.
+pub const CERTIFICATE_REQUEST_LIMIT: usize = 16 << 10;
+
 /// A message with a known sender.
 ///
 /// Its byte fields are slices of the payload. Copy what you store; a slice keeps the whole payload in memory.
@@ -44,6 +47,16 @@ impl PayloadDigest {
 }
 
 impl Inbound {
+    /// Returns the unparsed certificate request (CSR-01, CSR-02). It is not part of the agent's state, so its absence has
+    /// no meaning (CMP-10).
+    pub fn certificate_request(&self) -> Result<Option<&[u8]>, Violation> {
+        let request = self.message.connection_settings_request.as_ref();
+        let Some(opamp) = request.and_then(|request| request.opamp.as_ref()) else { return Ok(None) };
+        let csr = &opamp.certificate_request.as_ref().ok_or(Violation::CertificateRequestMissing)?.csr;
+        let (length, limit) = (csr.len(), CERTIFICATE_REQUEST_LIMIT);
+        if length > limit { Err(Violation::CertificateRequestTooLarge { length, limit }) } else { Ok(Some(csr)) }
+    }
+
     /// Creates the heartbeat that an empty payload stands for. Use it only if a single agent has used the connection
     /// (AMB-17).
     #[must_use]

@@ -88,14 +88,14 @@ impl FairShares {
     /// Takes a slot for the client. Returns `false` if the client may not have another one.
     #[must_use]
     pub fn acquire(&mut self, share: ShareKey) -> bool {
-        let may_enter = self.may_acquire(share);
-        if may_enter {
+        let is_allowed = self.may_acquire(share);
+        if is_allowed {
             self.taken += 1;
             for key in [share.client, share.namespace] {
                 *self.used_by_key.entry(key).or_default() += 1;
             }
         }
-        may_enter
+        is_allowed
     }
 
     /// Releases a slot that [`Self::acquire`] took.

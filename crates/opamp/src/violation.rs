@@ -110,11 +110,11 @@ mod tests {
     fn tenth_violation_within_a_minute_closes_the_connection() {
         // AMB-19
         let begin = Instant::now();
-        let mut offences = ViolationCounter::default();
+        let mut violations = ViolationCounter::default();
         for second in 0..9 {
-            assert!(!offences.record(begin + Duration::from_secs(second)), "offence {}", second + 1);
+            assert!(!violations.record(begin + Duration::from_secs(second)), "violation {}", second + 1);
         }
-        assert!(offences.record(begin + Duration::from_secs(59)));
-        assert!(!offences.record(begin + Duration::from_secs(120)), "a new minute");
+        assert!(violations.record(begin + Duration::from_secs(59)));
+        assert!(!violations.record(begin + Duration::from_secs(120)), "a new minute");
     }
 }

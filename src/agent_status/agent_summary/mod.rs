@@ -7,7 +7,7 @@ use std::{net::SocketAddr, sync::Arc};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use kube::Resource;
-use opamp::{InstanceUid, offers::ConnectionSettingsHash, text::shorten};
+use opamp::{InstanceUid, offers::OfferHash, text::shorten};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -120,7 +120,7 @@ pub enum Acceptance {
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ConnectionSettingsSummary {
     /// The offered settings. If the agent does not report their status, the settings that it has probably applied.
-    pub offered: Option<ConnectionSettingsHash>,
+    pub offered: Option<OfferHash>,
     /// The settings in the agent's last report.
     pub last_reported: Option<Box<[u8]>>,
     /// The failed settings. The operator does not offer them again by itself.
@@ -253,7 +253,7 @@ impl RevisionSummary {
 
 impl From<AgentConnectionSettings> for ConnectionSettingsSummary {
     fn from(settings: AgentConnectionSettings) -> Self {
-        let hash = |digits: &str| Some(ConnectionSettingsHash::from_digest((*parse_hex(digits)?).try_into().ok()?));
+        let hash = |digits: &str| Some(OfferHash::from_digest((*parse_hex(digits)?).try_into().ok()?));
         Self {
             offered: settings.offered.as_deref().and_then(hash),
             last_reported: settings.last_reported.as_deref().and_then(parse_hex),

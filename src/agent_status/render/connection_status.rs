@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use opamp::{
     messages::AgentCapabilities as Capability,
+    offers::OfferKind,
     reports::AgentRecord,
     text::{ERROR_LIMIT, shorten},
 };
@@ -24,13 +25,13 @@ pub(super) fn connection_settings(
     previous: &AgentStatus,
 ) -> Option<AgentConnectionSettings> {
     let previous = previous.connection_settings.clone().unwrap_or_default();
-    let report = record.connection_settings.as_deref();
+    let report = record.offers[OfferKind::ConnectionSettings].report.as_deref();
     let mut status = AgentConnectionSettings {
         offered: offered(view, record, previous.offered),
         last_reported: report.filter(|report| !report.hash.is_empty()).map(|report| encoding::hex(&report.hash)),
         status: report.map(|report| encoding::format_state(report.state)),
         error: report.map(|report| report.error.clone()).unwrap_or_default(),
-        failed: failed_offer(record.failed_connection_settings.as_deref(), report, previous.failed),
+        failed: failed_offer(record.offers[OfferKind::ConnectionSettings].failed.as_deref(), report, previous.failed),
         withheld: match &view.connection_settings {
             ConnectionSettingsView::Undetermined => previous.withheld,
             ConnectionSettingsView::Withheld(why) => shorten(why, ERROR_LIMIT),
@@ -93,10 +94,7 @@ pub(super) fn certificate(view: &AgentView, previous: &AgentStatus, now: Timesta
 #[cfg(test)]
 mod tests {
     use jiff::ToSpan as _;
-    use opamp::{
-        offers::ConnectionSettingsHash,
-        reports::{FailedOffer, OfferReport, OfferState},
-    };
+    use opamp::offers::{FailedOffer, OfferHash, OfferReport, OfferState};
 
     use super::*;
     use crate::{
@@ -107,8 +105,8 @@ mod tests {
         api::agent::FailedConfigStatus,
     };
 
-    fn hash() -> ConnectionSettingsHash {
-        ConnectionSettingsHash::of(b"settings")
+    fn hash() -> OfferHash {
+        OfferHash::of(b"settings")
     }
 
     fn reporting(connection_settings: ConnectionSettingsView) -> AgentView {
@@ -163,7 +161,7 @@ mod tests {
             (hash().as_bytes(), OfferState::Failed, true),
             (hash().as_bytes(), OfferState::Applied, false),
         ] {
-            view.record.connection_settings = report(hash, state);
+            view.record.offers[OfferKind::ConnectionSettings].report = report(hash, state);
             let status = shown(&view, Some(&earlier)).expect("settings");
             assert_eq!(status.failed.is_some(), stays, "{state:?}");
             assert_eq!(status.last_reported, Some(encoding::hex(hash)));
@@ -171,7 +169,7 @@ mod tests {
         }
         let error = "bad".to_owned();
         let failed = FailedOffer { hash: hash().as_bytes().to_vec(), error, at: MORNING };
-        view.record.failed_connection_settings = Some(Box::new(failed));
+        view.record.offers[OfferKind::ConnectionSettings].failed = Some(Box::new(failed));
         let status = shown(&view, None).expect("settings");
         assert_eq!(status.failed, Some(FailedConfigStatus { error: "bad".into(), ..failed_status() }));
     }

@@ -10,7 +10,8 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use opamp::{
     messages::AgentCapabilities as Capability,
-    reports::{AgentRecord, Attributes, FailedOffer, Health, OfferReport, OfferState},
+    offers::{FailedOffer, OfferKind, OfferReport, OfferState},
+    reports::{AgentRecord, Attributes, Health},
     text::shorten,
 };
 
@@ -69,9 +70,9 @@ pub struct Owner {
 pub fn render(view: &AgentView, previous: &AgentStatus, stamp: Stamp<'_>) -> AgentStatus {
     let reports = |capability| view.record.capabilities.has(capability);
     let mut record = view.record.clone();
-    if record.remote_config.is_none() && reports(Capability::ReportsRemoteConfig) {
+    if record.offers[OfferKind::RemoteConfig].report.is_none() && reports(Capability::ReportsRemoteConfig) {
         // `ConfigApplied` compares this report with the current offer.
-        record.remote_config = from_status::remote_config(previous);
+        record.offers[OfferKind::RemoteConfig].report = from_status::remote_config(previous).map(Box::new);
     }
     AgentStatus {
         observed_generation: stamp.generation,
@@ -154,14 +155,14 @@ fn remote_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus)
         // The agent keeps its configuration.
         Some(FleetOfferView::NoRevision | FleetOfferView::TemplateFailed { .. }) | None => previous.offered,
     };
-    let report = record.remote_config.as_ref();
+    let report = record.offers[OfferKind::RemoteConfig].report.as_deref();
     let status = AgentRemoteConfig {
         offered,
         last_reported: report.filter(|report| !report.hash.is_empty()).map(|report| encoding::hex(&report.hash)),
         status: report.map(|report| encoding::format_state(report.state)),
         error: report.map(|report| shorten(&report.error, SHORT_ERROR_LIMIT)).unwrap_or_default(),
         since: report.map(|report| Time(report.since)),
-        failed: failed_offer(record.failed_config.as_ref(), report, previous.failed),
+        failed: failed_offer(record.offers[OfferKind::RemoteConfig].failed.as_deref(), report, previous.failed),
     };
     (status != AgentRemoteConfig::default()).then_some(status)
 }

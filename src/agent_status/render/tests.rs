@@ -1,8 +1,8 @@
 use jiff::ToSpan as _;
 use opamp::{
     capabilities::CapabilitySet,
-    offers::ConnectionSettingsHash,
-    reports::{ComponentsSummary, EffectiveConfigSummary, OfferReport, OfferState, UnhealthyComponent},
+    offers::{OfferHash, OfferKind, OfferReport, OfferState, OfferStatus, PerKind},
+    reports::{ComponentsSummary, EffectiveConfigSummary, UnhealthyComponent},
 };
 
 use super::{
@@ -64,10 +64,19 @@ fn fully_reported() -> AgentView {
             unhealthy_left_out: 40,
             ..Health::default()
         }),
-        remote_config: Some(report(OfferState::Failed)),
-        failed_config: Some(FailedOffer { hash: offered().as_bytes().to_vec(), error: "bad".into(), at: MORNING }),
-        effective_config: Some(EffectiveConfigSummary { hash: [7; 32], size: 5_120 }),
-        available_components: Some(ComponentsSummary { hash: vec![9; 32], count: Some(87) }),
+        offers: PerKind::default().with(
+            OfferKind::RemoteConfig,
+            OfferStatus {
+                report: Some(Box::new(report(OfferState::Failed))),
+                failed: Some(Box::new(FailedOffer {
+                    hash: offered().as_bytes().to_vec(),
+                    error: "bad".into(),
+                    at: MORNING,
+                })),
+            },
+        ),
+        effective_config: Some(EffectiveConfigSummary { hash: [7; 32], size: 5_120 }.into()),
+        available_components: Some(ComponentsSummary { hash: vec![9; 32], count: Some(87) }.into()),
         custom_capabilities: (0..40).map(|number| format!("io.example.capability-{number}")).collect(),
         ..view.record
     };
@@ -89,9 +98,10 @@ fn refusing() -> AgentView {
     let mut view = fully_reported();
     view.record.health = Some(Health { healthy: true, started_at: Some(MORNING), ..Health::default() });
     view.record.custom_capabilities.clear();
-    view.record.remote_config = Some(OfferReport { error: refusal(), ..report(OfferState::Failed) });
-    view.record.failed_config =
-        Some(FailedOffer { hash: offered().as_bytes().to_vec(), error: refusal(), at: MORNING });
+    view.record.offers[OfferKind::RemoteConfig].report =
+        Some(Box::new(OfferReport { error: refusal(), ..report(OfferState::Failed) }));
+    view.record.offers[OfferKind::RemoteConfig].failed =
+        Some(Box::new(FailedOffer { hash: offered().as_bytes().to_vec(), error: refusal(), at: MORNING }));
     view
 }
 
@@ -159,7 +169,10 @@ fn restarted_operator_keeps_status_until_the_agent_reports_again() {
     let mut quiet = fully_reported();
     quiet.record = AgentRecord {
         capabilities: quiet.record.capabilities,
-        failed_config: quiet.record.failed_config,
+        offers: PerKind::default().with(
+            OfferKind::RemoteConfig,
+            OfferStatus { report: None, ..quiet.record.offers[OfferKind::RemoteConfig].clone() },
+        ),
         ..AgentRecord::default()
     };
     assert_eq!(rendered(&quiet, &before), before);
@@ -180,7 +193,7 @@ fn status_fields_are_removed_when_the_agent_loses_the_capability() {
 #[test]
 fn remote_config_status_survives_losing_and_regaining_the_fleet() {
     let mut view = view();
-    view.record.remote_config = Some(report(OfferState::Applied));
+    view.record.offers[OfferKind::RemoteConfig].report = Some(Box::new(report(OfferState::Applied)));
     let before = rendered(&view, &AgentStatus::default());
     let matched = view.assignment.clone();
     view.assignment = AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects);
@@ -198,10 +211,11 @@ fn failed_remote_config_stays_in_status_until_applied() {
     let kept = |status: &AgentStatus| status.remote_config.as_ref().is_some_and(|config| config.failed.is_some());
     let mut view = view();
     for (state, expected) in [(OfferState::Applying, true), (OfferState::Applied, false)] {
-        view.record.remote_config = Some(report(state));
+        view.record.offers[OfferKind::RemoteConfig].report = Some(Box::new(report(state)));
         assert_eq!(kept(&rendered(&view, &failed)), expected, "{state:?}");
     }
-    view.record.remote_config = Some(OfferReport { hash: b"another".to_vec(), ..report(OfferState::Applied) });
+    view.record.offers[OfferKind::RemoteConfig].report =
+        Some(Box::new(OfferReport { hash: b"another".to_vec(), ..report(OfferState::Applied) }));
     assert!(kept(&rendered(&view, &failed)), "another was applied");
 }
 
@@ -272,7 +286,7 @@ fn agent_object_with_settings_and_certificate_stays_below_4_kib() {
         identifying: (0..4).map(|n| (format!("service.key{n}"), "v".repeat(36))).collect(),
         non_identifying: (0..8).map(|n| (format!("host.key{n}"), "v".repeat(24))).collect(),
     });
-    let settings = ConnectionSettingsHash::of(b"settings");
+    let settings = OfferHash::of(b"settings");
     agent.connection_settings = ConnectionSettingsView::Offered(settings);
     agent.issued_certificate = IssuedCertificateView::Valid(IssuedCertificate {
         serial: "ab".repeat(16),
@@ -282,7 +296,7 @@ fn agent_object_with_settings_and_certificate_stays_below_4_kib() {
     let bits = [Capability::AcceptsOpAmpConnectionSettings, Capability::ReportsConnectionSettingsStatus];
     let more = capabilities(&bits).bits();
     agent.record.capabilities = CapabilitySet::from_bits(agent.record.capabilities.bits() | more);
-    agent.record.connection_settings = Some(Box::new(OfferReport {
+    agent.record.offers[OfferKind::ConnectionSettings].report = Some(Box::new(OfferReport {
         hash: settings.as_bytes().to_vec(),
         state: OfferState::Applied,
         error: String::new(),
@@ -326,7 +340,7 @@ fn effective_config_secret_ref_stays_until_configuration_or_fleet_changes() {
         ),
     ] {
         view.effective_config = EffectiveConfigView::Stored(text);
-        view.record.effective_config = reported;
+        view.record.effective_config = reported.map(Box::new);
         view.assignment = assignment;
         assert_eq!(named(&rendered(&view, &before)), expected, "{case}");
     }

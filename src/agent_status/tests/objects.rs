@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use opamp::reports::{FailedOffer, Health};
+use opamp::{
+    offers::{FailedOffer, OfferKind},
+    reports::Health,
+};
 use serde_json::json;
 
 use super::{
@@ -176,7 +179,8 @@ async fn move_creates_and_claims_the_new_object_before_deleting_the_old_one() {
     bench.change(agent(1), |view| {
         view.assignment = AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects);
         view.namespace = "opamp-system".into();
-        view.record.failed_config = Some(FailedOffer { hash: vec![7; 32], error: "bad".into(), at: MORNING });
+        view.record.offers[OfferKind::RemoteConfig].failed =
+            Some(Box::new(FailedOffer { hash: vec![7; 32], error: "bad".into(), at: MORNING }));
     });
     bench.wait_until_written().await;
     bench.sync_cache();
@@ -184,7 +188,7 @@ async fn move_creates_and_claims_the_new_object_before_deleting_the_old_one() {
     bench.change(agent(1), |view| {
         view.assignment = crate::agent_status::agent_view::tests::view().assignment;
         view.namespace = "telemetry".into();
-        view.record.failed_config = None;
+        view.record.offers[OfferKind::RemoteConfig].failed = None;
     });
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["POST telemetry", "PATCH telemetry status", "DELETE opamp-system"]);

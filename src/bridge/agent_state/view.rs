@@ -1,69 +1,65 @@
 //! The view of an agent from which the writer renders its status.
 
 use jiff::Timestamp;
-use opamp::session::{Channel, Liveness, SessionEnd};
+use opamp::{
+    offers::OfferKind,
+    session::{Presence, SessionEnd},
+};
 
-use super::{AgentObjectWait, AgentState};
+use super::AgentState;
 use crate::{
     agent_status::{
         agent_summary::Acceptance,
         agent_view::{
-            AgentView, AssignmentView, CertificateInUse, ConnectionView, DisconnectCause, FleetOfferView, FleetView,
-            LivenessView, UnmatchedCause,
+            AgentView, AssignmentView, CertificateInUse, ConnectionSettingsView, ConnectionView, DisconnectCause,
+            FleetOfferView, FleetView, IssuedCertificateView, LivenessView, UnmatchedCause,
         },
         encoding::hex,
     },
-    api::agent::AgentTransport as ShownTransport,
+    api::agent::AgentTransport,
     authentication::principal::Proof,
+    bridge::{
+        assignment::DesiredConnectionSettings, client::AgentClient, connection_settings::AgentSettings,
+        effective_config::KeptEffectiveConfig, pending_approvals::ApprovalWait,
+    },
 };
 
 impl AgentState {
     /// Returns the current view. `None` if another replica owns the status, or if this replica does not know enough
     /// about the agent yet.
-    pub(in crate::bridge) fn view(&self, own_namespace: &str) -> Option<AgentView> {
-        let client = self.client.as_ref().filter(|_| self.status_claim.is_ours())?;
-        let ((channel, since), (assignment, namespace)) = (self.status_claim.period?, self.assignment_to_show()?);
-        let liveness = match self.session.liveness() {
-            Liveness::NotSeen => return None,
-            Liveness::Connected { .. } => LivenessView::Connected,
-            Liveness::Disconnected { since, end: how } => {
-                LivenessView::Disconnected { since, cause: disconnect_cause(how) }
-            }
-        };
+    pub fn view(&self, own_namespace: &str) -> Option<AgentView> {
+        let is_ready = self.status.is_ours() && !matches!(self.approval, ApprovalWait::Reserving);
+        let (client, presence) = (self.client.as_ref().filter(|_| is_ready)?, self.session.presence()?);
+        let (assignment, namespace) = self.assignment_to_show()?;
+        let settings = self.connection_settings.as_deref();
+        let is_undetermined = matches!(self.desired_connection_settings(), DesiredConnectionSettings::Undetermined);
+        let without_settings =
+            if is_undetermined { ConnectionSettingsView::Undetermined } else { ConnectionSettingsView::Nothing };
+        let (fleet, reported) =
+            (self.admitting_fleet().map(AsRef::as_ref), self.session.record().effective_config.as_deref());
         // The status contains whole seconds.
         let whole_seconds = |time: Timestamp| Timestamp::from_second(time.as_second()).ok();
         let reoffer = self.object.as_ref().and_then(|object| object.reoffer_requested.max(object.reoffer_granted));
         Some(AgentView {
             uid: self.session.uid(),
             namespace: namespace.unwrap_or(own_namespace).into(),
-            claim_number: self.status_claim.number,
+            claim_number: self.status.claim_number,
             record: self.session.record().clone(),
             assignment,
             acceptance: self.acceptance(),
             certificate: self.certificate_in_use(),
-            connection_settings: self.settings_view(),
-            assumed_connection_settings: self.session.delivered_connection_settings(),
-            issued_certificate: self.connection_settings.issued(),
-            connection: ConnectionView {
-                transport: match channel {
-                    Channel::WebSocket(_) => ShownTransport::WebSocket,
-                    Channel::Http => ShownTransport::Http,
-                },
-                identity: client.principal.identity.clone(),
-                remote_address: client.remote,
-                since,
-                liveness,
-            },
-            effective_config: self
-                .effective_config
-                .view(self.admitting_fleet().map(AsRef::as_ref), self.session.record().effective_config.as_ref()),
+            connection_settings: settings.filter(|_| !is_undetermined).map_or(without_settings, AgentSettings::view),
+            assumed_connection_settings: self.session.delivered(OfferKind::ConnectionSettings),
+            issued_certificate: settings.map_or(IssuedCertificateView::NotIssued, |settings| settings.issued.clone()),
+            connection: connection_view(client, presence),
+            effective_config: KeptEffectiveConfig::view(self.effective_config.as_deref(), fleet, reported),
             reoffer_granted: reoffer.and_then(whole_seconds),
         })
     }
 
     /// Returns the client certificate of the agent's connection, if it was issued to this agent.
     fn certificate_in_use(&self) -> Option<CertificateInUse> {
-        let (principal, (_, since)) = (self.principal()?, self.status_claim.period?);
+        let (principal, since) = (self.principal()?, self.session.presence()?.since);
         let Proof::Certificate { serial, .. } = &principal.proof else { return None };
         let not_after = principal.expires.filter(|_| principal.identity.issued_to() == Some(self.session.uid()))?;
         Some(CertificateInUse { serial: hex(serial), not_after, since })
@@ -78,7 +74,7 @@ impl AgentState {
         let placeholder = is_unread.then_some((AssignmentView::Unmatched(UnmatchedCause::DescriptionMissing), None));
         let (shown, fleet) = self.assignment.shown().or(placeholder)?;
         Some(match self.acceptance() {
-            _ if self.object_wait == AgentObjectWait::LimitReached => {
+            _ if matches!(self.approval, ApprovalWait::LimitReached) => {
                 (AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects), Some(home?))
             }
             Acceptance::Admitted => (shown, fleet.or(home)),
@@ -98,6 +94,17 @@ fn without_offer(shown: AssignmentView) -> AssignmentView {
             AssignmentView::Matched(FleetView { offer: FleetOfferView::NoRevision, ..fleet })
         }
         AssignmentView::Unmatched(_) => shown,
+    }
+}
+
+fn connection_view(client: &AgentClient, presence: &Presence) -> ConnectionView {
+    let disconnected = |(since, how)| LivenessView::Disconnected { since, cause: disconnect_cause(how) };
+    ConnectionView {
+        transport: presence.channel.socket().map_or(AgentTransport::Http, |_| AgentTransport::WebSocket),
+        identity: client.principal.identity.clone(),
+        remote_address: client.connection.remote,
+        since: presence.since,
+        liveness: presence.end.map_or(LivenessView::Connected, disconnected),
     }
 }
 

@@ -9,7 +9,10 @@ use std::{sync::Arc, time::Duration};
 use jiff::{SignedDuration, Timestamp};
 use opamp::InstanceUid;
 
-use super::{access::DisconnectReason, status_owner::is_written_by};
+use super::{
+    disconnect::{AgentAccessDenial, DisconnectReason},
+    status_owner::is_written_by,
+};
 use crate::{
     agent_status::{
         agent_summary::{Acceptance, AgentSummary},
@@ -22,35 +25,35 @@ use crate::{
 
 /// How long an agent with a new instance UID may use the certificate for its previous one. It requests its own
 /// certificate at once (CSR-11, AMB-13).
-pub(super) const PREVIOUS_CERTIFICATE_GRACE: Duration = Duration::from_secs(600);
+pub const PREVIOUS_CERTIFICATE_GRACE: Duration = Duration::from_secs(600);
 
 /// A client that uses an instance UID, and what is known about this instance UID.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AuthorizationRequest<'a> {
-    pub(super) uid: InstanceUid,
+pub struct AuthorizationRequest<'a> {
+    pub uid: InstanceUid,
     /// The client. Its credential is valid.
-    pub(super) principal: &'a Principal,
+    pub principal: &'a Principal,
     /// The agent's objects in all namespaces.
-    pub(super) objects: &'a [Arc<AgentSummary>],
+    pub objects: &'a [Arc<AgentSummary>],
     /// The principal that connects for the agent at this replica, or did so last if the agent's object may not show it
     /// yet.
-    pub(super) current_principal: Option<&'a Principal>,
+    pub current_principal: Option<&'a Principal>,
     /// Whether the agent's own certificate is still valid, according to its object or to the live connection. The
     /// certificate may have been revoked, or its CA may have been replaced.
-    pub(super) is_certificate_valid: bool,
+    pub is_certificate_valid: bool,
     /// The previous instance UID of the agent to which this one was assigned.
-    pub(super) previous_uid: Option<InstanceUid>,
+    pub previous_uid: Option<InstanceUid>,
     /// This replica and its current run.
-    pub(super) owner: &'a Owner,
+    pub owner: &'a Owner,
     /// The operator's own namespace.
-    pub(super) own_namespace: &'a str,
-    pub(super) catalog: &'a Catalog,
-    pub(super) now: Timestamp,
+    pub own_namespace: &'a str,
+    pub catalog: &'a Catalog,
+    pub now: Timestamp,
 }
 
 /// Why the session does not process a message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum AuthorizationError {
+pub enum AuthorizationError {
     /// The client must not connect for the agent.
     NoAccess(DisconnectReason),
     /// The instance UID belongs to another agent, so the client must use a new one.
@@ -59,16 +62,9 @@ pub(super) enum AuthorizationError {
     NoCapacity,
 }
 
-/// How a user has excluded an agent.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) enum AgentAccessDenial {
-    Denied,
-    Revoked,
-}
-
 /// Why an instance UID belongs to another agent.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum UidConflict {
+pub enum UidConflict {
     /// The client's certificate was issued to this agent and is not valid for any other (CSR-10).
     IssuedTo(InstanceUid),
     /// The agent uses its own certificate. No other credential is accepted until that certificate is no longer valid
@@ -80,7 +76,7 @@ pub(super) enum UidConflict {
 
 impl UidConflict {
     /// Returns the reason for the audit line, as one fixed word.
-    pub(super) fn audit_reason(self) -> &'static str {
+    pub fn audit_reason(self) -> &'static str {
         match self {
             Self::IssuedTo(_) => "IssuedToAnother",
             Self::CertificateInUse => "CertificateInUse",
@@ -89,31 +85,25 @@ impl UidConflict {
     }
 }
 
-impl AgentAccessDenial {
-    /// Returns the acceptance that the agent's status shows.
-    pub(super) fn acceptance(self) -> Acceptance {
-        match self {
-            Self::Denied => Acceptance::Denied,
-            Self::Revoked => Acceptance::Revoked,
-        }
-    }
-}
-
 impl AuthorizationRequest<'_> {
     /// Decides whether the session may process the client's message. The first matching rule applies.
-    pub(super) fn decide(&self) -> Result<(), AuthorizationError> {
-        let who = EnrollingClient::from(self.principal);
-        if let Some(denial) = access_denial(who, self.objects, self.own_namespace, self.catalog) {
+    pub fn decide(&self) -> Result<(), AuthorizationError> {
+        let client = EnrollingClient::from(self.principal);
+        if let Some(denial) = access_denial(client, self.objects, self.own_namespace, self.catalog) {
             return Err(AuthorizationError::NoAccess(DisconnectReason::AccessDenied(denial)));
         }
         self.check_uid().map_err(AuthorizationError::UidTaken)?;
-        if self.catalog.admits(who) { Ok(()) } else { Err(AuthorizationError::NoAccess(DisconnectReason::NotAdmitted)) }
+        if self.catalog.admits(client) {
+            Ok(())
+        } else {
+            Err(AuthorizationError::NoAccess(DisconnectReason::NotAdmitted))
+        }
     }
 
     /// Checks whether the client may use the instance UID.
     fn check_uid(&self) -> Result<(), UidConflict> {
         let identity = &self.principal.identity;
-        let is_its_own = identity.issued_to() == Some(self.uid);
+        let is_own = identity.issued_to() == Some(self.uid);
         if let Some(owner) = identity.issued_to().filter(|owner| *owner != self.uid)
             && self.previous_uid != Some(owner)
             && !is_gateway(identity, self.catalog)
@@ -122,11 +112,11 @@ impl AuthorizationRequest<'_> {
             return Err(UidConflict::IssuedTo(owner));
         }
         let holder = InstanceUidHolder::of(self);
-        if is_its_own && holder.as_ref().is_none_or(|holder| holder.can_hold(identity, self.own_namespace)) {
+        if is_own && holder.as_ref().is_none_or(|holder| holder.can_hold(identity, self.own_namespace)) {
             return Ok(());
         }
         let is_holder = holder.as_ref().is_some_and(|holder| holder.identity.as_ref() == Some(identity));
-        if self.has_valid_certificate() && !(is_holder && is_its_own) {
+        if self.has_valid_certificate() && !(is_holder && is_own) {
             return Err(UidConflict::CertificateInUse);
         }
         let client = EnrollingClient::from(self.principal);
@@ -153,47 +143,43 @@ impl AuthorizationRequest<'_> {
 /// Returns whether a user has denied or revoked the agent. This is possible in the operator's namespace, in a namespace
 /// where the agent is or was a member, and in a namespace where this client can join a fleet. Objects in other
 /// namespaces have no effect, because their users must not control this agent.
-pub(super) fn access_denial(
-    who: EnrollingClient<'_>,
+pub fn access_denial(
+    client: EnrollingClient<'_>,
     objects: &[Arc<AgentSummary>],
     own_namespace: &str,
     catalog: &Catalog,
 ) -> Option<AgentAccessDenial> {
-    let counts = |object: &AgentSummary| {
-        *object.namespace == *own_namespace || object.epoch() > 0 || catalog.admits_in(&object.namespace, who)
+    let applies = |object: &AgentSummary| {
+        *object.namespace == *own_namespace || object.epoch() > 0 || catalog.admits_in(&object.namespace, client)
     };
     let decision = |object: &AgentSummary| match object.access {
         Some(Access::Denied) => Some(AgentAccessDenial::Denied),
         Some(Access::Revoked) => Some(AgentAccessDenial::Revoked),
         Some(Access::Approved) | None => None,
     };
-    objects.iter().filter(|object| counts(object)).filter_map(|object| decision(object)).max()
+    objects.iter().filter(|object| applies(object)).filter_map(|object| decision(object)).max()
 }
 
 /// Returns whether an agent of this fleet is admitted or must wait for approval. An approval in another namespace has
 /// no effect.
-pub(super) fn acceptance(fleet: &FleetEntry, approved_in: &[Arc<str>]) -> Acceptance {
+pub fn acceptance(fleet: &FleetEntry, objects: &[Arc<AgentSummary>]) -> Acceptance {
+    let approves = |it: &Arc<AgentSummary>| it.access == Some(Access::Approved) && *it.namespace == *fleet.namespace;
     match fleet.enrollment.approval {
         Approval::Automatic => Acceptance::Admitted,
-        Approval::Manual if approved_in.iter().any(|namespace| **namespace == *fleet.namespace) => Acceptance::Admitted,
+        Approval::Manual if objects.iter().any(approves) => Acceptance::Admitted,
         Approval::Manual => Acceptance::Pending,
     }
 }
 
 /// Returns whether this is the certificate of a gateway, which connects on behalf of other agents.
-pub(super) fn is_gateway(identity: &Identity, catalog: &Catalog) -> bool {
+pub fn is_gateway(identity: &Identity, catalog: &Catalog) -> bool {
     let Identity::Certificate { namespace, fleet, .. } = identity else { return false };
     catalog.fleet(namespace, fleet).is_some_and(|fleet| fleet.is_gateway(identity))
 }
 
 /// Returns whether another replica assigned the instance UID to this client and has written the agent's status since.
 /// Ignores a status that this replica wrote, because the certificate may have belonged to a gateway at that time.
-pub(super) fn is_renamed_elsewhere(
-    identity: &Identity,
-    objects: &[Arc<AgentSummary>],
-    owner: &Owner,
-    now: Timestamp,
-) -> bool {
+pub fn is_renamed_elsewhere(identity: &Identity, objects: &[Arc<AgentSummary>], owner: &Owner, now: Timestamp) -> bool {
     let grace = SignedDuration::try_from(PREVIOUS_CERTIFICATE_GRACE).unwrap_or_default();
     let is_recent = |created: Timestamp| now.duration_since(created) < grace;
     objects.iter().any(|object| {
@@ -224,12 +210,12 @@ impl InstanceUidHolder {
             let certificate = object?.certificate.as_ref();
             (Identity::parse(object?.identity.as_deref()?), certificate.map(|certificate| certificate.not_after))
         };
-        let is_its_own = identity.as_ref().and_then(Identity::issued_to) == Some(request.uid);
-        let has_ended = !request.is_certificate_valid || expires.is_some_and(|expires| expires <= request.now);
+        let is_own = identity.as_ref().and_then(Identity::issued_to) == Some(request.uid);
+        let is_invalid = !request.is_certificate_valid || expires.is_some_and(|expires| expires <= request.now);
         Some(Self {
             identity,
             object_namespace: object.map(|object| Arc::clone(&object.namespace)),
-            has_invalid_certificate: has_ended && is_its_own,
+            has_invalid_certificate: is_invalid && is_own,
         })
     }
 
@@ -248,15 +234,15 @@ impl InstanceUidHolder {
 
     /// Returns whether the agent's certificate is no longer valid and its fleet accepts this client, so that the agent
     /// can enroll again.
-    fn can_be_reenrolled_by(&self, who: EnrollingClient<'_>, catalog: &Catalog) -> bool {
+    fn can_be_reenrolled_by(&self, client: EnrollingClient<'_>, catalog: &Catalog) -> bool {
         let Some(Identity::Certificate { namespace, fleet, .. }) =
             self.identity.as_ref().filter(|_| self.has_invalid_certificate)
         else {
             return false;
         };
         match catalog.fleet(namespace, fleet) {
-            Some(_) => catalog.fleet_admits(namespace, fleet, who),
-            None => catalog.admits_in(namespace, who),
+            Some(_) => catalog.fleet_admits(namespace, fleet, client),
+            None => catalog.admits_in(namespace, client),
         }
     }
 }

@@ -67,7 +67,7 @@ impl Object {
         self
     }
 
-    fn spoken_for_by(mut self, identity: &str) -> Self {
+    fn used_by_identity(mut self, identity: &str) -> Self {
         self.0["status"]["connection"] = json!({"transport": "WebSocket", "method": "Anonymous", "remoteAddress": "10.0.0.9:1",
                 "replica": "replica-0", "incarnation": "1", "epoch": 3, "since": MADE, "identity": identity});
         self
@@ -100,11 +100,11 @@ fn summaries(objects: &[Object]) -> Vec<Arc<AgentSummary>> {
 }
 
 /// Returns the decision about a message from this identity with the victim's instance UID.
-fn verdict(identity: &str, objects: &[Object]) -> Result<(), AuthorizationError> {
-    verdict_beside(identity, objects, None, None)
+fn decision_for(identity: &str, objects: &[Object]) -> Result<(), AuthorizationError> {
+    decision_with(identity, objects, None, None)
 }
 
-fn verdict_beside(
+fn decision_with(
     identity: &str,
     objects: &[Object],
     live: Option<&Principal>,
@@ -135,11 +135,11 @@ fn own_certificate() -> String {
 }
 
 fn enrolled() -> Object {
-    Object::in_namespace("telemetry").spoken_for_by(&own_certificate())
+    Object::in_namespace("telemetry").used_by_identity(&own_certificate())
 }
 
 fn with_token() -> Object {
-    Object::in_namespace("telemetry").spoken_for_by("token:telemetry/edge")
+    Object::in_namespace("telemetry").used_by_identity("token:telemetry/edge")
 }
 
 const ADMITTED: Result<(), AuthorizationError> = Ok(());
@@ -165,7 +165,7 @@ fn new_agent_is_admitted_if_a_fleet_accepts_its_identity() {
         ("basic:telemetry/edge/user", NOT_ADMITTED),
         ("serviceaccount:elsewhere/collector", NOT_ADMITTED),
     ] {
-        assert_eq!(verdict(identity, &[]), expected, "{identity}");
+        assert_eq!(decision_for(identity, &[]), expected, "{identity}");
     }
 }
 
@@ -190,12 +190,12 @@ fn client_with_another_identity_gets_a_new_uid() {
             &format!("ca:telemetry/edge/{}", "5f".repeat(32)),
         ] {
             let expected = if speaker == recorded { ADMITTED } else { OTHERS };
-            let object = Object::in_namespace("telemetry").spoken_for_by(recorded);
-            assert_eq!(verdict(speaker, &[object]), expected, "{recorded}, then {speaker}");
+            let object = Object::in_namespace("telemetry").used_by_identity(recorded);
+            assert_eq!(decision_for(speaker, &[object]), expected, "{recorded}, then {speaker}");
         }
     }
-    let of_the_future = Object::in_namespace("telemetry").spoken_for_by("passkey:telemetry/edge");
-    assert_eq!(verdict("token:telemetry/edge", &[of_the_future]), OTHERS);
+    let of_the_future = Object::in_namespace("telemetry").used_by_identity("passkey:telemetry/edge");
+    assert_eq!(decision_for("token:telemetry/edge", &[of_the_future]), OTHERS);
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn own_certificate_replaces_the_recorded_identity() {
         (
             "from a ServiceAccount",
             own_certificate(),
-            vec![Object::in_namespace("telemetry").spoken_for_by("serviceaccount:shop/collector")],
+            vec![Object::in_namespace("telemetry").used_by_identity("serviceaccount:shop/collector")],
             ADMITTED,
         ),
         ("by itself", own_certificate(), vec![enrolled()], ADMITTED),
@@ -213,14 +213,14 @@ fn own_certificate_replaces_the_recorded_identity() {
         (
             "an agent that no fleet took yet",
             own_certificate(),
-            vec![Object::in_namespace(OWN).spoken_for_by("token:telemetry/*")],
+            vec![Object::in_namespace(OWN).used_by_identity("token:telemetry/*")],
             ADMITTED,
         ),
         ("of another namespace", format!("certificate:shop/edge/{VICTIM}"), vec![with_token()], OTHERS),
         (
             "of another namespace, an agent that no fleet took yet",
             format!("certificate:shop/edge/{VICTIM}"),
-            vec![Object::in_namespace(OWN).spoken_for_by("token:telemetry/*")],
+            vec![Object::in_namespace(OWN).used_by_identity("token:telemetry/*")],
             OTHERS,
         ),
         (
@@ -230,7 +230,7 @@ fn own_certificate_replaces_the_recorded_identity() {
             CERTIFIED,
         ),
     ] {
-        assert_eq!(verdict(&identity, &objects), expected, "{case}");
+        assert_eq!(decision_for(&identity, &objects), expected, "{case}");
     }
 }
 
@@ -257,15 +257,15 @@ fn certificate_in_use_blocks_other_identities_until_it_expires() {
             with_token().with_certificate(TOMORROW, None),
             OTHERS,
         ),
-        ("a certificate that nobody has noted", "token:telemetry/edge", enrolled(), OTHERS),
-        ("ended: the token of its fleet", "token:telemetry/edge", ended(enrolled()), ADMITTED),
-        ("ended: another that its fleet admits", "serviceaccount:telemetry/any", ended(enrolled()), ADMITTED),
-        ("ended: one of another fleet", "token:telemetry/core", ended(enrolled()), OTHERS),
-        ("ended: one of another namespace", "token:shop/edge", ended(enrolled()), OTHERS),
-        ("ended: nothing", "anonymous", ended(enrolled()), OTHERS),
-        ("ended and enrolled anew", "token:telemetry/*", ended(with_token()), OTHERS),
+        ("a certificate that no status shows", "token:telemetry/edge", enrolled(), OTHERS),
+        ("expired: the token of its fleet", "token:telemetry/edge", ended(enrolled()), ADMITTED),
+        ("expired: another that its fleet admits", "serviceaccount:telemetry/any", ended(enrolled()), ADMITTED),
+        ("expired: one of another fleet", "token:telemetry/core", ended(enrolled()), OTHERS),
+        ("expired: one of another namespace", "token:shop/edge", ended(enrolled()), OTHERS),
+        ("expired: nothing", "anonymous", ended(enrolled()), OTHERS),
+        ("expired and enrolled again", "token:telemetry/*", ended(with_token()), OTHERS),
     ] {
-        assert_eq!(verdict(identity, &[object]), expected, "{case}");
+        assert_eq!(decision_for(identity, &[object]), expected, "{case}");
     }
 }
 
@@ -273,7 +273,7 @@ fn certificate_in_use_blocks_other_identities_until_it_expires() {
 fn agent_can_enroll_again_after_its_ca_is_replaced() {
     let in_use = || enrolled().with_certificate(TOMORROW, Some(MADE));
     for (case, identity, is_certificate_valid, expected) in [
-        ("it counts", "token:telemetry/edge", true, CERTIFIED),
+        ("it is valid", "token:telemetry/edge", true, CERTIFIED),
         ("its CA was replaced: the token of its fleet", "token:telemetry/edge", false, ADMITTED),
         ("its CA was replaced: one of another fleet", "token:telemetry/core", false, OTHERS),
         ("its CA was replaced: nothing", "anonymous", false, OTHERS),
@@ -298,8 +298,8 @@ fn agent_can_enroll_again_after_its_ca_is_replaced() {
 fn denied_agent_stays_denied_after_its_certificate_expires() {
     let ended = enrolled().with_certificate(YESTERDAY, Some(LONG_AGO));
     let access = |access| ended.clone().access(access);
-    assert_eq!(verdict("token:telemetry/edge", &[access("Approved")]), ADMITTED);
-    assert_eq!(verdict("token:telemetry/edge", &[access("Denied")]), DENIED);
+    assert_eq!(decision_for("token:telemetry/edge", &[access("Approved")]), ADMITTED);
+    assert_eq!(decision_for("token:telemetry/edge", &[access("Denied")]), DENIED);
 }
 
 #[test]
@@ -307,11 +307,11 @@ fn certificate_authorizes_only_its_own_agent() {
     // CSR-10, CSR-11
     let thief = format!("certificate:telemetry/edge/{OTHER}");
     let stolen = Err(AuthorizationError::UidTaken(UidConflict::IssuedTo(uid(OTHER))));
-    let of_the_thief = |object: Object| object.spoken_for_by(&thief);
+    let of_the_thief = |object: Object| object.used_by_identity(&thief);
     for (case, objects, previous_uid, expected) in [
         ("an agent of a token", vec![with_token()], None, stolen),
         ("an agent of a certificate", vec![enrolled().with_certificate(TOMORROW, Some(MADE))], None, stolen),
-        ("an agent that nobody knows", vec![], None, stolen),
+        ("an agent without an object", vec![], None, stolen),
         ("a uid that it was given", vec![], Some(uid(OTHER)), ADMITTED),
         ("a uid that another was given", vec![], Some(uid(VICTIM)), stolen),
         (
@@ -321,7 +321,7 @@ fn certificate_authorizes_only_its_own_agent() {
             ADMITTED,
         ),
         (
-            "a uid that it spoke for here, as a gateway perhaps",
+            "a uid that it used here, as a gateway perhaps",
             vec![of_the_thief(Object::in_namespace("telemetry")).made(MADE).written_by("replica-1")],
             None,
             stolen,
@@ -332,9 +332,9 @@ fn certificate_authorizes_only_its_own_agent() {
             None,
             stolen,
         ),
-        ("a uid that it was given and that is another's", vec![with_token()], Some(uid(OTHER)), OTHERS),
+        ("a uid that it was given and that belongs to another agent", vec![with_token()], Some(uid(OTHER)), OTHERS),
     ] {
-        assert_eq!(verdict_beside(&thief, &objects, None, previous_uid), expected, "{case}");
+        assert_eq!(decision_with(&thief, &objects, None, previous_uid), expected, "{case}");
     }
 }
 
@@ -342,11 +342,11 @@ fn certificate_authorizes_only_its_own_agent() {
 fn gateway_certificate_authorizes_other_agents_of_its_fleet() {
     let gateway = format!("certificate:telemetry/core/{OTHER}");
     let unlisted = format!("certificate:telemetry/edge/{OTHER}");
-    let recorded = |identity: &str| Object::in_namespace("telemetry").spoken_for_by(identity);
+    let recorded = |identity: &str| Object::in_namespace("telemetry").used_by_identity(identity);
     for (case, identity, objects, expected) in [
         ("an unknown agent", &gateway, vec![], ADMITTED),
         ("one of its own", &gateway, vec![recorded(&gateway)], ADMITTED),
-        ("one that a token speaks for", &gateway, vec![with_token()], OTHERS),
+        ("one that uses a token", &gateway, vec![with_token()], OTHERS),
         ("one with a certificate", &gateway, vec![enrolled().with_certificate(TOMORROW, Some(MADE))], CERTIFIED),
         ("a denied one", &gateway, vec![recorded(&gateway).access("Denied")], DENIED),
         (
@@ -356,7 +356,7 @@ fn gateway_certificate_authorizes_other_agents_of_its_fleet() {
             Err(AuthorizationError::UidTaken(UidConflict::IssuedTo(uid(OTHER)))),
         ),
     ] {
-        assert_eq!(verdict(identity, &objects), expected, "{case}");
+        assert_eq!(decision_for(identity, &objects), expected, "{case}");
     }
 }
 
@@ -373,7 +373,7 @@ fn access_denial_applies_in_the_agents_and_the_operators_namespace() {
         ("both", "token:telemetry/edge", vec![with_token().access("Denied"), unclaimed(OWN, "Revoked")], REVOKED),
         ("before it was ever there", "token:telemetry/edge", vec![unclaimed("telemetry", "Denied")], DENIED),
         (
-            "by people who have no say in it",
+            "in an unrelated namespace",
             "token:telemetry/edge",
             vec![with_token(), unclaimed("shop", "Denied")],
             ADMITTED,
@@ -386,7 +386,7 @@ fn access_denial_applies_in_the_agents_and_the_operators_namespace() {
             DENIED,
         ),
     ] {
-        assert_eq!(verdict(identity, &objects), expected, "{case}");
+        assert_eq!(decision_for(identity, &objects), expected, "{case}");
     }
 }
 
@@ -394,10 +394,10 @@ fn access_denial_applies_in_the_agents_and_the_operators_namespace() {
 fn agent_object_without_a_connection_does_not_decide_ownership() {
     // Users of another namespace create an object with the victim's name, to take over the agent.
     let bait = Object::in_namespace("shop").access("Approved").made(MADE);
-    assert_eq!(verdict("token:shop/edge", &[bait.clone(), with_token()]), OTHERS);
+    assert_eq!(decision_for("token:shop/edge", &[bait.clone(), with_token()]), OTHERS);
     let forged = Object::in_namespace("shop").with_certificate(TOMORROW, Some(MADE));
-    assert_eq!(verdict("token:telemetry/edge", &[forged, with_token()]), ADMITTED);
-    assert_eq!(verdict("token:telemetry/edge", &[bait, with_token()]), ADMITTED);
+    assert_eq!(decision_for("token:telemetry/edge", &[forged, with_token()]), ADMITTED);
+    assert_eq!(decision_for("token:telemetry/edge", &[bait, with_token()]), ADMITTED);
 }
 
 #[test]
@@ -417,13 +417,7 @@ fn live_identity_takes_precedence_over_the_recorded_one() {
             vec![with_token()],
             CERTIFIED,
         ),
-        (
-            "its certificate that has ended",
-            live(&own_certificate(), Some(YESTERDAY)),
-            token,
-            vec![with_token()],
-            ADMITTED,
-        ),
+        ("its expired certificate", live(&own_certificate(), Some(YESTERDAY)), token, vec![with_token()], ADMITTED),
         ("a token, the certificate comes", live(token, None), &own_certificate(), vec![with_token()], ADMITTED),
         (
             "a token, a certificate of another namespace comes",
@@ -433,7 +427,7 @@ fn live_identity_takes_precedence_over_the_recorded_one() {
             OTHERS,
         ),
     ] {
-        assert_eq!(verdict_beside(identity, &objects, Some(&speaker), None), expected, "{case}");
+        assert_eq!(decision_with(identity, &objects, Some(&speaker), None), expected, "{case}");
     }
 }
 
@@ -441,14 +435,16 @@ fn live_identity_takes_precedence_over_the_recorded_one() {
 fn approval_is_valid_only_in_its_own_namespace() {
     let manual = fleet("telemetry", "edge", &json!({"approval": "Manual"}));
     let automatic = fleet("telemetry", "edge", &json!({}));
-    let here: Arc<str> = "telemetry".into();
-    let there: Arc<str> = "shop".into();
     for (fleet, approved_in, expected) in [
         (&automatic, vec![], Acceptance::Admitted),
         (&manual, vec![], Acceptance::Pending),
-        (&manual, vec![Arc::clone(&there)], Acceptance::Pending),
-        (&manual, vec![there, here], Acceptance::Admitted),
+        (&manual, vec!["shop"], Acceptance::Pending),
+        (&manual, vec!["shop", "telemetry"], Acceptance::Admitted),
     ] {
-        assert_eq!(acceptance(fleet, &approved_in), expected, "{approved_in:?}");
+        let approved = summaries(&[enrolled().access("Approved")]).remove(0);
+        let object =
+            |namespace: &&str| Arc::new(AgentSummary { namespace: (*namespace).into(), ..(*approved).clone() });
+        let objects: Vec<_> = approved_in.iter().map(object).collect();
+        assert_eq!(acceptance(fleet, &objects), expected, "{approved_in:?}");
     }
 }

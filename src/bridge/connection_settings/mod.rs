@@ -1,15 +1,118 @@
-//! The connection settings of agents, and their certificate requests.
-//!
-//! [`offer::create_offer`] creates the offer for one agent. It is a pure function.
-//! [`agent_settings::AgentSettings`] keeps the offer until something changes, together with the agent's
-//! certificate request. Valid requests go through [`certificate_requests::SubmissionQueue`] to the API server. The
-//! answers arrive in the certificate cache.
+//! The connection settings of one agent. They are computed again only when an input changes.
 
-mod agent_settings;
-mod certificate_requests;
-mod certificates;
-mod offer;
+pub mod offer;
 
-pub(super) use agent_settings::{AgentSettings, DesiredConnectionSettings, SettingsRecipient, SharedOffers};
-pub(super) use certificate_requests::SubmissionQueue;
-pub use certificate_requests::{CertificateSubmission, SubmitCertificateRequest};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use opamp::{
+    messages::AgentCapabilities as Capability,
+    offers::{EncodedOffer, connection_settings::Recipient},
+    time::Now,
+};
+
+use self::offer::{SettingsOffer, create_offer};
+use super::inputs::AgentInputs;
+use crate::{
+    agent_status::{
+        agent_summary::Acceptance,
+        agent_view::{ConnectionSettingsView, IssuedCertificate, IssuedCertificateView},
+    },
+    fleets::{FleetEntry, offers::connection_settings::MemberConnectionSettings},
+    revisions::connection_settings::FrozenCertificate,
+};
+
+/// The offer for one agent, and the state of the certificate in it.
+#[derive(Debug)]
+pub struct AgentSettings {
+    basis: (MemberConnectionSettings, Recipient, Acceptance),
+    offer: SettingsOffer,
+    pub issued: IssuedCertificateView,
+    /// When the offer may change, for example because a certificate expires.
+    pub recheck_at: Option<Instant>,
+}
+
+impl AgentSettings {
+    /// Creates the settings of a member of this fleet.
+    pub fn new(
+        fleet: &FleetEntry,
+        settings: &MemberConnectionSettings,
+        recipient: Recipient,
+        acceptance: Acceptance,
+        inputs: &AgentInputs<'_>,
+    ) -> Self {
+        let (found, mut offer) = (inputs.certificate_to_offer(fleet), SettingsOffer::Nothing);
+        if acceptance == Acceptance::Admitted {
+            let issued = found.as_ref().map(|(certificate, bundle)| (&**certificate, &**bundle));
+            offer = create_offer(settings, issued, recipient, |endpoint| inputs.authorities_of(endpoint));
+        }
+        let (mut issued, mut recheck_at) = (IssuedCertificateView::NotIssued, None);
+        if settings.settings.certificate == FrozenCertificate::Issued {
+            (issued, recheck_at) = (issued_view(fleet, recipient, inputs), next_certificate_change(fleet, inputs));
+        } else if let SettingsOffer::Offered(offer) = &mut offer {
+            *offer = inputs.shared_offers.share(Arc::clone(offer));
+        }
+        Self { basis: (settings.clone(), recipient, acceptance), offer, issued, recheck_at }
+    }
+
+    /// Returns whether [`Self::new`] got the same arguments, and no certificate has changed since.
+    pub fn is_current(&self, settings: &MemberConnectionSettings, agent: (Recipient, Acceptance), now: Now) -> bool {
+        let parts = |of: &MemberConnectionSettings| {
+            (Arc::as_ptr(&of.settings), of.credentials.as_ref().map(Arc::as_ptr), of.secrets)
+        };
+        let (previous, recipient, acceptance) = &self.basis;
+        let is_same = parts(previous) == parts(settings) && (*recipient, *acceptance) == agent;
+        is_same && self.recheck_at.is_none_or(|at| now.instant < at)
+    }
+
+    pub fn offer(&self) -> Option<Arc<EncodedOffer>> {
+        if let SettingsOffer::Offered(offer) = &self.offer { Some(Arc::clone(offer)) } else { None }
+    }
+
+    /// Returns the state of the settings for the status.
+    pub fn view(&self) -> ConnectionSettingsView {
+        match &self.offer {
+            SettingsOffer::Nothing => ConnectionSettingsView::Nothing,
+            SettingsOffer::Offered(offer) => ConnectionSettingsView::Offered(offer.hash),
+            SettingsOffer::Withheld(why) => ConnectionSettingsView::Withheld(why.to_string()),
+        }
+    }
+}
+
+/// Returns when the next certificate of the agent expires or becomes valid. The clock of an external issuer may be
+/// ahead.
+fn next_certificate_change(fleet: &FleetEntry, inputs: &AgentInputs<'_>) -> Option<Instant> {
+    let issued = inputs.certificates_of(fleet).filter_map(|certificate| certificate.issued.as_ref());
+    let changes = issued.flat_map(|bundle| [bundle.certificate.not_before, bundle.certificate.not_after]);
+    let next = changes.filter(|at| *at > inputs.now.wall).min()?;
+    inputs.now.instant.checked_add(Duration::try_from(next.duration_since(inputs.now.wall)).unwrap_or_default())
+}
+
+/// Returns the state of the certificate that the fleet's settings require. An agent gets none if
+/// it neither accepts connection settings nor has requested a certificate.
+fn issued_view(fleet: &FleetEntry, recipient: Recipient, inputs: &AgentInputs<'_>) -> IssuedCertificateView {
+    if let Some((certificate, bundle)) = inputs.certificate_to_offer(fleet) {
+        return IssuedCertificateView::Valid(IssuedCertificate {
+            serial: bundle.certificate.serial.to_string(),
+            not_after: bundle.certificate.not_after,
+            secret: certificate.key.name.clone(),
+        });
+    }
+    if let Some(due) = inputs.certificates_of(fleet).find(|certificate| certificate.needs_answer()) {
+        let message = due.waiting_message(&fleet.enrollment.certificates);
+        return message.map_or(IssuedCertificateView::Pending, IssuedCertificateView::AwaitingSigner);
+    }
+    let refusals = inputs.certificates_of(fleet).filter_map(|certificate| certificate.refusal.as_ref());
+    if let Some(refused) = refusals.max_by_key(|refused| refused.refused_at) {
+        return IssuedCertificateView::Refused(refused.reason.clone());
+    }
+    let ends = inputs
+        .certificates_of(fleet)
+        .filter_map(|certificate| Some(certificate.issued.as_ref()?.certificate.not_after));
+    let expired = ends.filter(|not_after| *not_after <= inputs.now.wall).max().map(IssuedCertificateView::Expired);
+    let accepts_settings = recipient.capabilities.has(Capability::AcceptsOpAmpConnectionSettings);
+    let pending = accepts_settings.then_some(IssuedCertificateView::Pending);
+    expired.or(pending).unwrap_or(IssuedCertificateView::NotIssued)
+}

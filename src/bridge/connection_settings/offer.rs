@@ -1,14 +1,19 @@
 //! Creates the connection settings for one agent from the settings of its fleet and the agent's certificate.
 
-use std::{error::Error, sync::Arc};
+use std::{
+    collections::HashMap,
+    error::Error,
+    sync::{Arc, Weak},
+};
 
 use opamp::{
     messages::AgentCapabilities as Capability,
     offers::{
-        ConnectionSettingsOffer,
+        EncodedOffer, OfferHash,
         connection_settings::{Certificate, Confidential, OpampSettings, OpampTlsSettings, Recipient, Verification},
     },
 };
+use parking_lot::Mutex;
 
 use crate::{
     certificates::certificate_secret::{AgentCertificate, IssuedCertificateBundle},
@@ -17,21 +22,37 @@ use crate::{
 };
 
 /// The connection settings that an agent is offered.
-#[derive(Clone, Debug, Default)]
-pub(in crate::bridge) enum SettingsOffer {
+#[derive(Clone, Debug)]
+pub enum SettingsOffer {
     /// None: the fleet has none, the agent does not accept any, or the agent is not admitted.
-    #[default]
     Nothing,
     /// These settings.
-    Offered(Arc<ConnectionSettingsOffer>),
+    Offered(Arc<EncodedOffer>),
     /// None for now, for this reason. The agent keeps its current settings.
     Withheld(Box<str>),
+}
+
+/// Offers that many agents have in common, stored once. All agents without their own certificate get the same offer.
+#[derive(Default)]
+pub struct SharedOffers(Mutex<HashMap<OfferHash, Weak<EncodedOffer>>>);
+
+impl SharedOffers {
+    pub fn share(&self, offer: Arc<EncodedOffer>) -> Arc<EncodedOffer> {
+        let mut offers = self.0.lock();
+        if let Some(shared) = offers.get(&offer.hash).and_then(Weak::upgrade) {
+            return shared;
+        }
+        // New offers are rare, so this is a good time to remove those that no agent uses any more.
+        offers.retain(|_, shared| shared.strong_count() > 0);
+        offers.insert(offer.hash, Arc::downgrade(&offer));
+        offer
+    }
 }
 
 /// Creates the offer for one agent. It is always complete, because it replaces all settings of the agent (CON-18,
 /// AMB-26). `issued` is the agent's valid certificate from this fleet. `authorities_of` returns the CAs of the server
 /// at an endpoint, if they are known.
-pub(in crate::bridge) fn create_offer(
+pub fn create_offer(
     connection: &MemberConnectionSettings,
     issued: Option<(&AgentCertificate, &IssuedCertificateBundle)>,
     recipient: Recipient,
@@ -59,13 +80,13 @@ fn complete_settings(
     match connection.resolve()? {
         ResolvedConnectionSettings::Complete(settings) => Ok(settings),
         ResolvedConnectionSettings::NeedsCertificate(personal) => {
-            let (certificate, given) = issued.ok_or("the certificate is being issued")?;
+            let (certificate, bundle) = issued.ok_or("the certificate is being issued")?;
             if certificate.private_key.is_some() && connection.secrets == SecretContent::Withheld {
                 let settings = &connection.settings.name;
                 let why = "which cannot be sent because the operator serves agents without TLS";
                 return Err(format!("ConnectionSettings {settings} contains a private key, {why}").into());
             }
-            Ok(personal.with(certificate_of(certificate, given)))
+            Ok(personal.with(certificate_of(certificate, bundle)))
         }
     }
 }
@@ -83,11 +104,11 @@ fn with_authorities(mut settings: OpampSettings, authorities_of: impl FnOnce(&st
 }
 
 /// Returns the certificate for the agent. It contains the private key only if the operator generated the key (AMB-30).
-fn certificate_of(certificate: &AgentCertificate, given: &IssuedCertificateBundle) -> Certificate {
+fn certificate_of(certificate: &AgentCertificate, bundle: &IssuedCertificateBundle) -> Certificate {
     Certificate {
-        certificate: (*given.chain).into(),
+        certificate: (*bundle.chain).into(),
         private_key: certificate.private_key.as_ref().map(|key| Confidential::new(key.expose())),
-        authority: (!given.ca.is_empty()).then(|| (*given.ca).into()),
+        authority: (!bundle.ca.is_empty()).then(|| (*bundle.ca).into()),
     }
 }
 
@@ -137,7 +158,7 @@ mod tests {
             not_before: Timestamp::MIN,
             not_after: Timestamp::MAX,
         };
-        let given = IssuedCertificateBundle {
+        let bundle = IssuedCertificateBundle {
             chain: "the chain".into(),
             ca: "the CA".into(),
             signer: Signer::Operator,
@@ -154,7 +175,7 @@ mod tests {
             origin: if private_key.is_some() { KeyOrigin::Operator } else { KeyOrigin::Agent },
             request: None,
             private_key: private_key.map(|key| PrivateKey::from_pem(key.into())),
-            issued: Some(Arc::new(given)),
+            issued: Some(Arc::new(bundle)),
             refusal: None,
             renew_serial: None,
             attempt: 0,

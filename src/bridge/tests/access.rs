@@ -37,8 +37,8 @@ async fn denied_or_revoked_agent_is_disconnected_and_cannot_rejoin() {
         replica.settled().await;
         let shown = [ConditionType::Connected, ConditionType::Accepted, ConditionType::Ready, ConditionType::Matched]
             .map(|kind| replica.condition(agent.uid, kind));
-        let told = format!("False, {reason}");
-        assert_eq!(shown, ["False, ConnectionClosed", &told, &told, "False, NoFleetSelects"]);
+        let answers = format!("False, {reason}");
+        assert_eq!(shown, ["False, ConnectionClosed", &answers, &answers, "False, NoFleetSelects"]);
         let before = replica.status(agent.uid);
         let again = replica.open_by(&token());
         for _ in 0..3 {
@@ -61,7 +61,7 @@ async fn denied_or_revoked_agent_is_disconnected_and_cannot_rejoin() {
 
 #[tokio::test(start_paused = true)]
 async fn revocation_takes_effect_during_a_refresh_of_all_agents() {
-    let replica = Replica::with_room(4_000, vec![edge()]);
+    let replica = Replica::with_max_sessions(4_000, vec![edge()]);
     let (socket, mut agent) = (replica.open_by(&token()), Agent::new());
     agent.join(&socket);
     replica.settled().await;
@@ -120,10 +120,10 @@ async fn revocation_rejects_only_the_revoked_agent_of_a_gateway() {
     decide(&replica, agents[1].uid, "Revoked");
     advance(Duration::from_millis(10)).await;
     assert!(!gateway.is_closed());
-    let told = gateway.pushed();
-    assert_eq!(told.len(), 1);
-    assert_eq!(told[0].instance_uid, agents[1].uid.as_bytes()[..]);
-    assert!(unavailable(&told[0]).is_some());
+    let answers = gateway.pushed();
+    assert_eq!(answers.len(), 1);
+    assert_eq!(answers[0].instance_uid, agents[1].uid.as_bytes()[..]);
+    assert!(unavailable(&answers[0]).is_some());
     assert!(unavailable(&gateway.send_one(&agents[1].heartbeat())).is_some());
     assert!(unavailable(&gateway.send_one(&agents[0].heartbeat())).is_none());
     replica.settled().await;
@@ -191,7 +191,7 @@ async fn removed_credential_disconnects_its_agents_on_every_transport() {
     bystander.join(&other);
     replica.poll_by(&token(), &polling.report());
     replica.settled().await;
-    replica.credentials.take_away(&token().identity);
+    replica.credentials.revoke(&token().identity);
     advance(Duration::from_millis(10)).await;
     assert_eq!(socket.closes_for(), Some(CloseReason::Revoked));
     assert!(!other.is_closed());
@@ -201,7 +201,7 @@ async fn removed_credential_disconnects_its_agents_on_every_transport() {
         assert_eq!(replica.condition(uid, ConditionType::Accepted), "True, Admitted", "it is the credential that went");
     }
     let late = replica.open_by(&token());
-    assert_eq!(late.send_message(&Agent::new().report()), [], "it was opened before, and had not spoken");
+    assert_eq!(late.send_message(&Agent::new().report()), [], "it was opened before, and had sent nothing");
 }
 
 #[tokio::test(start_paused = true)]
@@ -211,7 +211,7 @@ async fn invalid_credential_is_reported_before_revoked_access() {
     agent.join(&socket);
     replica.settled().await;
     decide(&replica, agent.uid, "Revoked");
-    replica.credentials.lose(&token().identity);
+    replica.credentials.revoke_silently(&token().identity);
     assert_eq!(replica.open_by(&token()).send_message(&agent.report()), [], "the server closes the connection");
 }
 
@@ -226,7 +226,7 @@ async fn deleted_certificate_secret_disconnects_the_agent_at_once() {
     replica.show_secret(secret.clone());
     advance(WRITE_DELAY).await;
     assert!(!socket.is_closed());
-    replica.credentials.lose(&certificate.identity);
+    replica.credentials.revoke_silently(&certificate.identity);
     replica.certificates.apply_event(&None, Event::Delete(secret));
     advance(WRITE_DELAY).await;
     assert_eq!(socket.closes_for(), Some(CloseReason::Revoked));
@@ -309,16 +309,47 @@ async fn a_denial_takes_effect_when_a_fleet_of_its_namespace_accepts_the_agent()
 
 #[tokio::test(start_paused = true)]
 async fn removed_credential_closes_10000_connections_within_a_second() {
-    let replica = Replica::with_room(20_000, vec![edge()]);
+    let replica = Replica::with_max_sessions(20_000, vec![edge()]);
     let join = |_| {
         let socket = replica.open_by(&token());
         socket.send_one(&Agent::new().report());
         socket
     };
     let sockets: Vec<_> = (0..10_000).map(join).collect();
-    replica.credentials.take_away(&token().identity);
+    replica.credentials.revoke(&token().identity);
     let begun = std::time::Instant::now();
     replica.bridge.check_credentials().await;
     assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
     assert!(sockets.iter().all(Socket::is_closed));
+}
+
+#[tokio::test(start_paused = true)]
+async fn websocket_is_checked_at_its_first_message_and_after_changes_only() {
+    let replica = Replica::alone(vec![edge()]);
+    let (socket, mut agent) = (replica.open_by(&token()), Agent::new());
+    let mut is_checked = || {
+        *replica.credentials.checks.lock() = 0;
+        socket.send_one(&agent.report());
+        *replica.credentials.checks.lock() > 0
+    };
+    assert_eq!([is_checked(), is_checked()], [true, false]);
+    replica.settled().await;
+    assert_eq!([is_checked(), is_checked()], [true, false], "the cache has delivered the object");
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_cannot_undo_a_revocation_that_happens_while_its_inputs_are_read() {
+    let replica = Replica::alone(vec![edge()]);
+    let mut agent = Agent::new();
+    replica.poll_by(&token(), &agent.report());
+    let (bridge, credentials, uid) = (replica.bridge.clone(), replica.credentials.clone(), agent.uid);
+    let after_sender = move || {
+        credentials.revoke_silently(&token().identity);
+        bridge.reconcile(uid);
+    };
+    // The bridge checks the current client first, then the sender.
+    let credentials = replica.credentials.clone();
+    *replica.credentials.after_check.lock() =
+        Some(Box::new(move || *credentials.after_check.lock() = Some(Box::new(after_sender))));
+    assert!(unavailable(&replica.poll_by(&token(), &agent.report())).is_some());
 }

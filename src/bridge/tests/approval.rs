@@ -31,12 +31,12 @@ async fn pending_agent_gets_no_configuration_until_it_is_approved() {
     assert_eq!(shown(ConditionType::Matched), "True, FleetSelects");
     assert_eq!(shown(ConditionType::ConfigApplied), "Unknown, NotAccepted");
     let status = replica.status(agent.uid);
-    let told = find(&status.conditions, ConditionType::Accepted).expect("the condition").message.clone();
+    let answers = find(&status.conditions, ConditionType::Accepted).expect("the condition").message.clone();
     let command = format!(
         r#"kubectl -n telemetry patch agent {} --type=merge -p '{{"spec":{{"access":"Approved"}}}}'"#,
         agent.uid
     );
-    assert_eq!(told, command);
+    assert_eq!(answers, command);
     assert_eq!((status.fleet.as_deref(), status.revision), (Some("edge"), None));
     assert_eq!(status.remote_config.and_then(|config| config.offered), None);
     let heartbeat = agent.heartbeat();
@@ -106,7 +106,7 @@ async fn approval_survives_restarts_but_not_a_move_to_another_namespace() {
     assert_eq!(second.condition(agent.uid, ConditionType::Accepted), "False, PendingApproval");
 }
 
-fn wait_in_line(replica: &Replica, number: usize) -> Vec<(Socket, Agent, ServerToAgent)> {
+fn wait_for_approval(replica: &Replica, number: usize) -> Vec<(Socket, Agent, ServerToAgent)> {
     let join = |_| {
         let (socket, mut agent) = (replica.open_by(&token()), Agent::new());
         let reply = socket.send_one(&agent.report());
@@ -119,13 +119,13 @@ fn wait_in_line(replica: &Replica, number: usize) -> Vec<(Socket, Agent, ServerT
 async fn agents_above_the_pending_approval_limit_are_rejected() {
     // AMB-44
     let replica = Replica::alone(vec![manual()]);
-    let mut all = wait_in_line(&replica, 600);
+    let mut all = wait_for_approval(&replica, 600);
     let refused = all.iter().filter(|(_, _, reply)| unavailable(reply).is_some()).count();
     assert_eq!(refused, 150, "before a single object is written; a tenth of 500 places is for other clients");
     replica.settled().await;
     assert_eq!(replica.server.list().len(), 450);
     assert_eq!(replica.bridge.metrics.pending_refused.get(), 150);
-    assert_eq!(replica.bridge.sessions.uids().count(), 450, "nothing is kept of the others");
+    assert_eq!(replica.bridge.sessions.uids().len(), 450, "nothing is kept of the others");
     let (socket, agent, _) = &mut all[599];
     assert!(unavailable(&socket.send_one(&agent.report())).is_some_and(|seconds| seconds >= 30));
     let (socket, agent, _) = &mut all[0];
@@ -133,7 +133,7 @@ async fn agents_above_the_pending_approval_limit_are_rejected() {
     decide(&replica, agent.uid, "Approved");
     replica.settled().await;
     let (socket, agent, _) = &mut all[599];
-    assert_eq!(unavailable(&socket.send_one(&agent.report())), None, "there is a place");
+    assert_eq!(unavailable(&socket.send_one(&agent.report())), None, "a slot is free");
     replica.settled().await;
     assert_eq!(replica.condition(agent.uid, ConditionType::Accepted), "False, PendingApproval");
 }
@@ -145,7 +145,7 @@ async fn pending_agent_is_rejected_while_its_object_cannot_be_written() {
     replica.server.away_until(opamp_server::now().instant + Duration::from_secs(60));
     assert_eq!(unavailable(&socket.send_one(&agent.report())), None);
     advance(Duration::from_secs(11)).await;
-    assert!(unavailable(&socket.send_one(&agent.heartbeat())).is_some(), "nobody can approve of it");
+    assert!(unavailable(&socket.send_one(&agent.heartbeat())).is_some(), "no user can approve it");
     advance(Duration::from_secs(60)).await;
     replica.settled().await;
     assert_eq!(unavailable(&socket.send_one(&agent.heartbeat())), None);

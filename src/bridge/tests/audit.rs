@@ -25,7 +25,7 @@ async fn audit_log_contains_one_line_per_access_decision() {
     let replica = Replica::alone(vec![edge()]);
     let (socket, mut agent) = (replica.open_by(&token()), Agent::new());
     socket.send_one(&agent.heartbeat());
-    assert_eq!(lines.take_audit_fields(&SHORT), ["granted  "], "it has not said yet what it is");
+    assert_eq!(lines.take_audit_fields(&SHORT), ["granted  "], "it has not sent its description");
     socket.send_one(&agent.report());
     let fields = ["outcome", "method", "identity", "namespace", "fleet", "uid", "remote", "reason"];
     let line = format!("granted EnrollmentToken token:telemetry/edge telemetry edge {} 10.0.0.7:40000 ", agent.uid);
@@ -79,7 +79,8 @@ async fn polling_agent_is_logged_once_per_credential() {
 async fn audit_log_contains_the_reason_for_a_new_instance_uid() {
     let replica = Replica::alone(vec![edge()]);
     let (older, newer, mut agent) = (replica.open_by(&token()), replica.open_by(&token()), Agent::new());
-    let wish = AgentToServer { flags: AgentToServerFlags::RequestInstanceUid as u64, ..Agent::new().report() };
+    let request_message =
+        AgentToServer { flags: AgentToServerFlags::RequestInstanceUid as u64, ..Agent::new().report() };
     agent.join(&older);
     let (lines, _listening) = CapturedLog::capture();
     newer.send_one(&Agent::of(agent.uid).report());
@@ -87,7 +88,7 @@ async fn audit_log_contains_the_reason_for_a_new_instance_uid() {
     assert!(newer.pushed().iter().any(|message| new_uid(message).is_some()));
     assert_eq!(lines.take_audit_fields(&SHORT), [audit_line(AccessOutcome::Reidentified, " Duplicate")]);
     let other = replica.open_by(&token());
-    assert!(new_uid(&other.send_one(&wish)).is_some());
+    assert!(new_uid(&other.send_one(&request_message)).is_some());
     assert_eq!(lines.take_audit_fields(&SHORT), [audit_line(AccessOutcome::Reidentified, " Requested")]);
 }
 
@@ -97,11 +98,12 @@ async fn repeated_uid_requests_produce_one_audit_line() {
     let socket = replica.open_by(&token());
     let (lines, _listening) = CapturedLog::capture();
     for _ in 0..500 {
-        let wish = AgentToServer { flags: AgentToServerFlags::RequestInstanceUid as u64, ..Agent::new().report() };
-        assert!(new_uid(&socket.send_one(&wish)).is_some());
+        let request_message =
+            AgentToServer { flags: AgentToServerFlags::RequestInstanceUid as u64, ..Agent::new().report() };
+        assert!(new_uid(&socket.send_one(&request_message)).is_some());
     }
-    let told = lines.all().iter().filter(|line| line["level"] == "INFO").count();
-    assert_eq!(told, 1);
+    let answers = lines.all().iter().filter(|line| line["level"] == "INFO").count();
+    assert_eq!(answers, 1);
 }
 
 #[tokio::test(start_paused = true)]

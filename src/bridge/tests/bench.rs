@@ -88,7 +88,7 @@ impl Replica {
     }
 
     /// Starts a replica with this maximum number of sessions.
-    pub(super) fn with_room(max_sessions: usize, fleets: Vec<FleetEntry>) -> Self {
+    pub(super) fn with_max_sessions(max_sessions: usize, fleets: Vec<FleetEntry>) -> Self {
         Self::start(ApiServer::default(), ("opamp-operator-0", "first"), fleets, max_sessions)
     }
 

@@ -15,7 +15,7 @@ use rcgen::{CertificateParams, KeyPair};
 
 use super::bench::Replica;
 use crate::{
-    bridge::{SubmitCertificateRequest, connection_settings::CertificateSubmission},
+    bridge::{SubmitCertificateRequest, submission_queue::CertificateSubmission},
     certificates::{
         agent_name::AgentName,
         ca::{CertificateAuthority, Issued},

@@ -27,13 +27,13 @@ async fn agent_object_deleted_during_a_flood_of_changes_is_recreated() {
     }
     replica.server.delete("telemetry", &agent.uid.to_string());
     replica.settled().await;
-    assert_eq!(namespace_of(&replica.server, agent.uid), "telemetry", "it was written anew");
+    assert_eq!(namespace_of(&replica.server, agent.uid), "telemetry", "it was written again");
     assert_eq!(replica.condition(agent.uid, ConditionType::Connected), "True, SessionOpen");
 }
 
 #[tokio::test(start_paused = true)]
 async fn simultaneous_timeouts_mark_every_agent_as_disconnected() {
-    let replica = Replica::with_room(1_000, vec![fleet("telemetry", "edge").giving("first")]);
+    let replica = Replica::with_max_sessions(1_000, vec![fleet("telemetry", "edge").giving("first")]);
     let mut agents: Vec<_> = (0..300).map(|_| Agent::new()).collect();
     for agent in &mut agents {
         replica.poll(&agent.report());
@@ -63,7 +63,7 @@ fn disturb(bridge: &Bridge, uids: &[InstanceUid], number: u64) {
             let _ = (bridge.pending_messages(&connection, now()), bridge.pong(&connection, now()));
             let _ = bridge.view(uid);
             bridge.status_finished(uid, round);
-            bridge.writer.mark_changed(*uid, Urgency::Other);
+            bridge.parts.writer.mark_changed(*uid, Urgency::Other);
             bridge.sessions.drop_if(*uid, |state| state.may_be_dropped(Duration::ZERO, &bridge.settings.owner, now()));
         }
         bridge.connection_closed(&connection, now());
@@ -86,8 +86,8 @@ async fn concurrent_messages_and_changes_lose_no_session_and_never_deadlock() {
             thread::sleep(Duration::from_millis(5));
         }
     });
-    let left = i64::try_from(replica.bridge.sessions.uids().count()).expect("few");
+    let left = i64::try_from(replica.bridge.sessions.uids().len()).expect("few");
     assert_eq!(replica.bridge.metrics.sessions.get(), left);
     let (socket, mut agent) = (replica.open(), Agent::new());
-    assert!(agent.join(&socket).is_some(), "and goes on");
+    assert!(agent.join(&socket).is_some(), "the bridge still works");
 }

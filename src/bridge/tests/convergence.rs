@@ -20,7 +20,7 @@ enum Event {
     Connect {
         agent: usize,
         replica: usize,
-        former: Former,
+        previous: PreviousSession,
     },
     /// An agent polls a replica and no longer uses its WebSocket.
     Poll {
@@ -65,17 +65,17 @@ enum Event {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Former {
+enum PreviousSession {
     Closed,
     HalfOpen,
 }
 
 fn event() -> impl Strategy<Value = Event> {
     let (agent, replica) = (0..AGENTS, 0..2_usize);
-    let former = prop_oneof![Just(Former::Closed), Just(Former::HalfOpen)];
+    let previous = prop_oneof![Just(PreviousSession::Closed), Just(PreviousSession::HalfOpen)];
     prop_oneof![
-        4 => (agent.clone(), replica.clone(), former)
-            .prop_map(|(agent, replica, former)| Event::Connect { agent, replica, former }),
+        4 => (agent.clone(), replica.clone(), previous)
+            .prop_map(|(agent, replica, previous)| Event::Connect { agent, replica, previous }),
         2 => (agent.clone(), replica.clone()).prop_map(|(agent, replica)| Event::Poll { agent, replica }),
         3 => agent.clone().prop_map(|agent| Event::Heartbeat { agent }),
         3 => agent.clone().prop_map(|agent| Event::Report { agent }),
@@ -110,7 +110,7 @@ impl TestAgent {
     /// Processes messages like an agent. Fails if one of them contains a new instance UID.
     fn hear(&mut self, messages: &[ServerToAgent]) -> Result<(), TestCaseError> {
         for message in messages {
-            prop_assert_eq!(new_uid(message), None, "nobody else has its uid");
+            prop_assert_eq!(new_uid(message), None, "no other agent has its uid");
             if let Some(config) = &message.remote_config {
                 self.has = config.config_hash.to_vec();
             }
@@ -136,11 +136,11 @@ impl TestAgent {
         self.hear(&replies)
     }
 
-    fn leave(&mut self, former: Former) {
-        match (self.socket.take(), former) {
-            (Some((_, socket)), Former::Closed) => socket.close(),
-            (Some(socket), Former::HalfOpen) => self.half_open.push(socket),
-            (None, Former::Closed | Former::HalfOpen) => {}
+    fn leave(&mut self, previous: PreviousSession) {
+        match (self.socket.take(), previous) {
+            (Some((_, socket)), PreviousSession::Closed) => socket.close(),
+            (Some(socket), PreviousSession::HalfOpen) => self.half_open.push(socket),
+            (None, PreviousSession::Closed | PreviousSession::HalfOpen) => {}
         }
     }
 }
@@ -150,28 +150,28 @@ impl World {
         let fleets = vec![fleet("telemetry", "edge").giving("0")];
         let a = Replica::first((NAMES[0], "first"), fleets.clone());
         let b = Replica::with(a.server.clone(), (NAMES[1], "first"), fleets.clone());
-        let traveller = || TestAgent { agent: Agent::new(), has: Vec::new(), socket: None, half_open: Vec::new() };
-        Self { replicas: [a, b], agents: (0..AGENTS).map(|_| traveller()).collect(), fleets, restarts: 0 }
+        let moving_agent = || TestAgent { agent: Agent::new(), has: Vec::new(), socket: None, half_open: Vec::new() };
+        Self { replicas: [a, b], agents: (0..AGENTS).map(|_| moving_agent()).collect(), fleets, restarts: 0 }
     }
 
     async fn happen(&mut self, event: Event) -> Result<(), TestCaseError> {
         match event {
-            Event::Connect { agent, replica, former } => self.connect(agent, replica, former)?,
+            Event::Connect { agent, replica, previous } => self.connect(agent, replica, previous)?,
             Event::Poll { agent, replica } => self.poll(agent, replica)?,
             Event::Heartbeat { agent } => {
-                let traveller = &mut self.agents[agent];
-                let heartbeat = traveller.agent.heartbeat();
-                let replies = traveller.socket.as_ref().map(|(_, socket)| socket.send_message(&heartbeat));
-                traveller.hear(&replies.unwrap_or_default())?;
+                let moving_agent = &mut self.agents[agent];
+                let heartbeat = moving_agent.agent.heartbeat();
+                let replies = moving_agent.socket.as_ref().map(|(_, socket)| socket.send_message(&heartbeat));
+                moving_agent.hear(&replies.unwrap_or_default())?;
             }
             Event::Report { agent } => self.agents[agent].report()?,
             Event::Goodbye { agent } => {
-                let traveller = &mut self.agents[agent];
-                let goodbye = traveller.agent.goodbye();
-                if let Some((_, socket)) = &traveller.socket {
+                let moving_agent = &mut self.agents[agent];
+                let goodbye = moving_agent.agent.goodbye();
+                if let Some((_, socket)) = &moving_agent.socket {
                     let _ = socket.send_message(&goodbye);
                 }
-                traveller.leave(Former::Closed);
+                moving_agent.leave(PreviousSession::Closed);
             }
             Event::Timeout { replica } => self.time_out(replica),
             Event::Restart { replica } => self.restart(replica),
@@ -199,26 +199,27 @@ impl World {
         advance(Duration::from_millis(milliseconds % 400)).await;
     }
 
-    fn connect(&mut self, agent: usize, replica: usize, former: Former) -> Result<(), TestCaseError> {
-        let traveller = &mut self.agents[agent];
-        traveller.leave(former);
-        traveller.socket = Some((replica, self.replicas[replica].open()));
-        traveller.report()
+    fn connect(&mut self, agent: usize, replica: usize, previous: PreviousSession) -> Result<(), TestCaseError> {
+        let moving_agent = &mut self.agents[agent];
+        moving_agent.leave(previous);
+        moving_agent.socket = Some((replica, self.replicas[replica].open()));
+        moving_agent.report()
     }
 
     fn poll(&mut self, agent: usize, replica: usize) -> Result<(), TestCaseError> {
-        let traveller = &mut self.agents[agent];
-        traveller.leave(Former::Closed);
-        let report = traveller.agent.report_of(&traveller.has.clone(), State::Applied);
+        let moving_agent = &mut self.agents[agent];
+        moving_agent.leave(PreviousSession::Closed);
+        let report = moving_agent.agent.report_of(&moving_agent.has.clone(), State::Applied);
         let reply = self.replicas[replica].poll(&report);
-        traveller.hear(&[reply])
+        moving_agent.hear(&[reply])
     }
 
     fn time_out(&mut self, replica: usize) {
-        for traveller in &mut self.agents {
-            let (dead, left) = std::mem::take(&mut traveller.half_open).into_iter().partition(|(at, _)| *at == replica);
+        for moving_agent in &mut self.agents {
+            let (dead, left) =
+                std::mem::take(&mut moving_agent.half_open).into_iter().partition(|(at, _)| *at == replica);
             let dead: Vec<(usize, Socket)> = dead;
-            traveller.half_open = left;
+            moving_agent.half_open = left;
             dead.into_iter().for_each(|(_, socket)| socket.close());
         }
     }
@@ -228,9 +229,9 @@ impl World {
         let owner = (NAMES[replica], &*format!("run {}", self.restarts));
         let successor = Replica::with(self.replicas[replica].server.clone(), owner, self.fleets.clone());
         std::mem::replace(&mut self.replicas[replica], successor).kill();
-        for traveller in &mut self.agents {
-            traveller.half_open.retain(|(at, _)| *at != replica);
-            traveller.socket.take_if(|(at, _)| *at == replica);
+        for moving_agent in &mut self.agents {
+            moving_agent.half_open.retain(|(at, _)| *at != replica);
+            moving_agent.socket.take_if(|(at, _)| *at == replica);
         }
     }
 
@@ -241,23 +242,23 @@ impl World {
         let edge = text.map(|text| fleet("telemetry", "edge").giving(&text.to_string()));
         self.fleets = edge.into_iter().chain([other]).collect();
         self.replicas.iter().for_each(|replica| replica.publish(self.fleets.clone()));
-        for traveller in &mut self.agents {
-            let messages = traveller.socket.as_ref().map(|(_, socket)| socket.due()).unwrap_or_default();
-            traveller.hear(&messages)?;
+        for moving_agent in &mut self.agents {
+            let messages = moving_agent.socket.as_ref().map(|(_, socket)| socket.due()).unwrap_or_default();
+            moving_agent.hear(&messages)?;
         }
         Ok(())
     }
 
     /// Lets half-open WebSockets time out and all pending work finish, without new events.
-    async fn come_to_rest(&mut self) -> Result<(), TestCaseError> {
+    async fn converge(&mut self) -> Result<(), TestCaseError> {
         for round in 0..6 {
             self.pass(40_000).await;
             if round == 2 {
                 (0..2).for_each(|replica| self.time_out(replica));
             }
-            for traveller in &mut self.agents {
-                traveller.attend()?;
-                traveller.report()?;
+            for moving_agent in &mut self.agents {
+                moving_agent.attend()?;
+                moving_agent.report()?;
             }
             settled(&[&self.replicas[0], &self.replicas[1]]).await;
             self.lead();
@@ -268,8 +269,8 @@ impl World {
 
     /// Deletes surplus objects of an agent, like the leader.
     fn lead(&self) {
-        for traveller in &self.agents {
-            for loser in surplus_objects(&self.replicas[0].index.get(&traveller.agent.uid)) {
+        for moving_agent in &self.agents {
+            for loser in surplus_objects(&self.replicas[0].index.get(&moving_agent.agent.uid)) {
                 self.replicas[0].server.delete(&loser.namespace, &loser.uid.to_string());
             }
         }
@@ -277,12 +278,12 @@ impl World {
 
     async fn check(&mut self) -> Result<(), TestCaseError> {
         self.replicas[0].requests();
-        for traveller in &mut self.agents {
-            let Some((replica, socket)) = &traveller.socket else { continue };
-            let uid = traveller.agent.uid;
+        for moving_agent in &mut self.agents {
+            let Some((replica, socket)) = &moving_agent.socket else { continue };
+            let uid = moving_agent.agent.uid;
             prop_assert_eq!(&*self.replicas[0].holder(uid).0, NAMES[*replica]);
             prop_assert_eq!(self.replicas[0].condition(uid, ConditionType::Connected), "True, SessionOpen");
-            let offer = socket.send_message(&traveller.agent.report_of(b"", State::Unset));
+            let offer = socket.send_message(&moving_agent.agent.report_of(b"", State::Unset));
             let expected = self.fleets.iter().any(|fleet| fleet.name == "edge").then_some(());
             prop_assert_eq!(offer.first().and_then(text).map(|_| ()), expected, "it is offered what it lacks");
         }
@@ -309,7 +310,7 @@ proptest! {
             for event in events {
                 world.happen(event).await?;
             }
-            world.come_to_rest().await?;
+            world.converge().await?;
             world.check().await
         })?;
     }

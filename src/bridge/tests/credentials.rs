@@ -50,7 +50,7 @@ pub(super) fn token() -> Principal {
     principal(TOKEN)
 }
 
-/// Returns the retry delay in seconds, if the agent is told to retry later.
+/// Returns the retry delay in seconds, if the agent must retry later.
 pub(super) fn unavailable(reply: &ServerToAgent) -> Option<u64> {
     let error = reply.error_response.as_ref()?;
     assert_eq!(error.r#type, 2, "UNAVAILABLE");
@@ -81,18 +81,22 @@ pub(super) struct FakeCredentials {
     taken: Mutex<Vec<Identity>>,
     /// The agents that have enrolled again.
     pub(super) returned: Mutex<Vec<InstanceUid>>,
+    /// Counts the checks of credentials.
+    pub(super) checks: Mutex<usize>,
+    /// Runs once, after the next check has got its result.
+    pub(super) after_check: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     generation: watch::Sender<u64>,
 }
 
 impl FakeCredentials {
     /// Revokes the credentials of this identity without a notification.
-    pub(super) fn lose(&self, identity: &Identity) {
+    pub(super) fn revoke_silently(&self, identity: &Identity) {
         self.taken.lock().push(identity.clone());
     }
 
     /// Revokes the credentials of this identity and sends a notification.
-    pub(super) fn take_away(&self, identity: &Identity) {
-        self.lose(identity);
+    pub(super) fn revoke(&self, identity: &Identity) {
+        self.revoke_silently(identity);
         self.generation.send_modify(|generation| *generation += 1);
     }
 }
@@ -109,7 +113,13 @@ impl CredentialVerifier for FakeCredentials {
 
     fn is_valid(&self, principal: &Principal, now: Timestamp) -> bool {
         let is_over = principal.expires.is_some_and(|expires| expires <= now);
-        !is_over && !self.taken.lock().contains(&principal.identity)
+        let is_valid = !is_over && !self.taken.lock().contains(&principal.identity);
+        *self.checks.lock() += 1;
+        let hook = self.after_check.lock().take();
+        if let Some(hook) = hook {
+            hook();
+        }
+        is_valid
     }
 
     fn report_reenrollment(&self, _fleet: (&str, &str), uid: InstanceUid, _identity: &Identity) {

@@ -26,7 +26,10 @@ async fn new_connection_takes_over_from_a_dead_websocket() {
     advance(2 * WRITE_DELAY).await;
     assert!(old.is_closed());
     let pushed = new.pushed();
-    assert!(pushed.len() == 1 && asks_for_all(&pushed[0]), "what it said on trial was not taken: {pushed:?}");
+    assert!(
+        pushed.len() == 1 && asks_for_all(&pushed[0]),
+        "the session ignored the reports of the candidate: {pushed:?}"
+    );
     assert_eq!(offered(&new.send_one(&agent.report_of(&hash, State::Applied))), None);
     old.close();
     replica.settled().await;
@@ -47,7 +50,7 @@ async fn dead_websocket_stays_open_while_other_agents_use_it() {
     assert!(asks_for_all(&new.pushed()[0]));
     new.send_one(&other.report());
     advance(Duration::from_secs(4)).await;
-    assert!(old.is_closed(), "nobody is left on it");
+    assert!(old.is_closed(), "it carries no agent");
 }
 
 #[tokio::test(start_paused = true)]

@@ -47,7 +47,7 @@ struct Bench {
     texts: Store,
     socket: Arc<Connection>,
     uid: InstanceUid,
-    spoken: u64,
+    sent_messages: u64,
 }
 
 impl Bench {
@@ -84,7 +84,7 @@ impl Bench {
         let (id, transport) = (ConnectionId::new(1), ConnectionTransport::WebSocket);
         let socket =
             Arc::new(Connection::new(id, transport, Arc::new(Principal::anonymous()), remote, Protection::Plain));
-        Self { bridge, catalog, texts, socket, uid: InstanceUid::generate(), spoken: 0 }
+        Self { bridge, catalog, texts, socket, uid: InstanceUid::generate(), sent_messages: 0 }
     }
 
     /// Sends a message from the agent and returns the flags of the reply.
@@ -95,14 +95,14 @@ impl Bench {
         };
         let message = AgentToServer {
             instance_uid: self.uid.as_bytes().to_vec().into(),
-            sequence_num: self.spoken,
+            sequence_num: self.sent_messages,
             capabilities: (AgentCapabilities::ReportsStatus as u64)
                 | (AgentCapabilities::ReportsEffectiveConfig as u64),
             agent_description: effective_config.map(|_| AgentDescription::default()),
             effective_config: effective_config.map(config),
             ..AgentToServer::default()
         };
-        self.spoken += 1;
+        self.sent_messages += 1;
         let exchange = self.bridge.receive(&self.socket, message.encode_to_vec().into(), now());
         flags(&exchange.send)
     }
@@ -118,7 +118,8 @@ impl Bench {
 
     /// Reports the result for the waiting text. Returns the name of its Secret.
     fn is_concluded(&self, not_stored: Option<NotStored>) -> Arc<str> {
-        let secret = self.bridge.sessions.with_fast_path(self.uid, |state| state.effective_config.secret()).flatten();
+        let secret =
+            self.bridge.sessions.inspect(self.uid, |state| state.effective_config.as_ref()?.secret()).flatten();
         let secret = secret.expect("a Secret");
         self.bridge.storage_finished(EffectiveConfigStorageResult {
             agent: self.uid,
@@ -157,7 +158,7 @@ const FULL_STATE: u64 = ServerToAgentFlags::ReportFullState as u64;
 #[test]
 fn status_shows_the_effective_config_secret_after_it_is_written() {
     let mut bench = Bench::start("Stored");
-    assert_eq!(bench.says(Some(&format!("password: {CANARY}"))), 0, "it has said all");
+    assert_eq!(bench.says(Some(&format!("password: {CANARY}"))), 0, "it has reported in full");
     assert_eq!((bench.shown(), bench.waits()), (UNKNOWN, true));
     let secret = bench.is_concluded(None);
     assert_eq!(bench.shown(), kept(&secret));
@@ -186,7 +187,7 @@ fn fleet_that_starts_to_store_texts_requests_them_once() {
     bench.catalog.publish(vec![fleet("Stored")]);
     assert_eq!(bench.is_due(), FULL_STATE);
     assert_eq!(bench.is_due(), 0);
-    assert_eq!(bench.says(None), 0, "patience");
+    assert_eq!(bench.says(None), 0, "the delay has not passed");
     assert_eq!(bench.says(Some("a: b")), 0);
     assert!(bench.waits());
     bench.catalog.publish(vec![fleet("None")]);
@@ -201,7 +202,7 @@ fn heartbeats_take_the_fast_path_unless_the_text_is_missing() {
     // The limit for texts in a row is 5.
     for number in 0..6 {
         bench.says(Some(&format!("number: {number}")));
-        let is_set = bench.bridge.sessions.with_fast_path(bench.uid, |state| state.fast_path_until.is_some());
+        let is_set = bench.bridge.sessions.inspect(bench.uid, |state| state.fast_path_until.is_some());
         is_fast.push(is_set.expect("a session"));
     }
     assert_eq!(is_fast[4..], [true, false]);

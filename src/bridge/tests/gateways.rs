@@ -21,15 +21,15 @@ fn error(reply: &ServerToAgent) -> Option<i32> {
     reply.error_response.as_ref().map(|error| error.r#type)
 }
 
-fn crowd(number: usize) -> Vec<Agent> {
+fn many_agents(number: usize) -> Vec<Agent> {
     (0..number).map(|_| Agent::new()).collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn agent_1001_on_a_connection_is_told_to_retry_later() {
     // AMB-15, AMB-44
-    let replica = Replica::with_room(5_000, vec![fleet("telemetry", "edge").giving("first")]);
-    let (gateway, mut agents, mut late) = (replica.open(), crowd(1_000), Agent::new());
+    let replica = Replica::with_max_sessions(5_000, vec![fleet("telemetry", "edge").giving("first")]);
+    let (gateway, mut agents, mut late) = (replica.open(), many_agents(1_000), Agent::new());
     for agent in &mut agents {
         assert!(gateway.send_one(&agent.report()).remote_config.is_some());
     }
@@ -40,8 +40,8 @@ async fn agent_1001_on_a_connection_is_told_to_retry_later() {
     assert!(retry_after_nanoseconds >= 30_000_000_000);
     assert_eq!(error(&gateway.send_one(&agents[7].heartbeat())), None);
     gateway.send_one(&agents[0].goodbye());
-    assert_eq!(error(&gateway.send_one(&late.report())), None, "a place is free");
-    assert_eq!(error(&replica.open().send_one(&Agent::new().report())), None, "elsewhere there is room");
+    assert_eq!(error(&gateway.send_one(&late.report())), None, "a slot is free");
+    assert_eq!(error(&replica.open().send_one(&Agent::new().report())), None, "another namespace has free slots");
 }
 
 #[tokio::test(start_paused = true)]
@@ -50,7 +50,7 @@ async fn empty_message_is_a_heartbeat_if_the_connection_has_one_agent() {
     let replica = Replica::alone(vec![fleet("telemetry", "edge").giving("first")]);
     let (socket, mut one, mut two) = (replica.open(), Agent::new(), Agent::new());
     let bad = socket.send(Vec::new());
-    assert_eq!((error(&bad[0]), bad[0].instance_uid.len()), (Some(BAD_REQUEST), 0), "nobody is known");
+    assert_eq!((error(&bad[0]), bad[0].instance_uid.len()), (Some(BAD_REQUEST), 0), "no agent is known");
     one.join(&socket);
     let beat = socket.send(Vec::new());
     assert_eq!((error(&beat[0]), &beat[0].instance_uid[..]), (None, &one.uid.as_bytes()[..]));
@@ -66,9 +66,9 @@ async fn requested_uid_replaces_the_temporary_one_on_the_connection() {
     // AMB-13, AMB-17
     let replica = Replica::alone(vec![fleet("telemetry", "edge").giving("first")]);
     let (socket, mut agent) = (replica.open(), Agent::new());
-    let wish = AgentToServer { flags: AgentToServerFlags::RequestInstanceUid as u64, ..agent.report() };
-    let given = new_uid(&socket.send_one(&wish)).expect("a new uid");
-    assert_eq!(new_uid(&socket.send_one(&wish)), Some(given), "the same again until it is used");
+    let request_message = AgentToServer { flags: AgentToServerFlags::RequestInstanceUid as u64, ..agent.report() };
+    let given = new_uid(&socket.send_one(&request_message)).expect("a new uid");
+    assert_eq!(new_uid(&socket.send_one(&request_message)), Some(given), "the same again until it is used");
     agent.uid = given;
     assert!(socket.send_one(&agent.report()).remote_config.is_some());
     assert_eq!(socket.send(Vec::new())[0].instance_uid, given.as_bytes()[..]);
@@ -80,7 +80,7 @@ async fn requested_uid_replaces_the_temporary_one_on_the_connection() {
 async fn agent_disconnect_affects_one_agent_and_a_closed_connection_all() {
     // AMB-15
     let replica = Replica::alone(vec![fleet("telemetry", "edge").giving("first")]);
-    let (gateway, mut agents) = (replica.open(), crowd(3));
+    let (gateway, mut agents) = (replica.open(), many_agents(3));
     for agent in &mut agents {
         agent.join(&gateway);
     }
@@ -102,7 +102,7 @@ async fn agent_disconnect_affects_one_agent_and_a_closed_connection_all() {
 #[tokio::test(start_paused = true)]
 async fn silent_agent_behind_a_gateway_is_disconnected_and_frees_its_place() {
     // AMB-12, AMB-15, HB-04
-    let replica = Replica::with_room(5_000, plain("Bearer token-canary"));
+    let replica = Replica::with_max_sessions(5_000, plain("Bearer token-canary"));
     let gateway = by_token(&replica);
     let mut agents: Vec<_> = (0..1_000).map(|_| able()).collect();
     for agent in &mut agents {
@@ -132,7 +132,7 @@ async fn gateway_receives_one_configuration_message_per_agent() {
     // S2A-03, WS-06
     let edge = |text| vec![fleet("telemetry", "edge").giving(text)];
     let replica = Replica::alone(edge("first"));
-    let (gateway, mut agents) = (replica.open(), crowd(20));
+    let (gateway, mut agents) = (replica.open(), many_agents(20));
     for agent in &mut agents {
         agent.join(&gateway);
     }

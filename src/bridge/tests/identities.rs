@@ -91,7 +91,7 @@ async fn first_identity_written_to_the_api_server_keeps_the_uid() {
         }
         let intruder = two.open_by(&principal("serviceaccount:telemetry/other"));
         let mut agent = Agent::of(victim.uid);
-        assert_eq!(new_uid(&intruder.send_one(&agent.report())), None, "nobody knows better yet");
+        assert_eq!(new_uid(&intruder.send_one(&agent.report())), None, "the conflict is still unknown");
         while two.touched() > 0 {
             advance(WRITE_DELAY).await;
         }
@@ -142,7 +142,7 @@ async fn clone_keeps_using_the_certificate_with_a_new_uid() {
     assert_eq!(new_uid(&back.send_one(&clone.report())), None, "also on another connection");
     advance(Duration::from_secs(3_600)).await;
     replica.settled().await;
-    assert_eq!(new_uid(&back.send_one(&clone.heartbeat())), None, "as long as it has none of its own");
+    assert_eq!(new_uid(&back.send_one(&clone.heartbeat())), None, "as long as it has no certificate for its uid");
 }
 
 #[tokio::test(start_paused = true)]
@@ -151,9 +151,9 @@ async fn agent_keeps_its_new_uid_at_another_replica() {
     let first = Replica::alone(vec![edge()]);
     let mut agent = Agent::new();
     let certificate = issued_to(agent.uid, 0x0a, next_year());
-    let wish = AgentToServer { flags: AgentToServerFlags::RequestInstanceUid as u64, ..agent.report() };
+    let request_message = AgentToServer { flags: AgentToServerFlags::RequestInstanceUid as u64, ..agent.report() };
     let socket = first.open_by(&certificate);
-    agent.uid = new_uid(&socket.send_one(&wish)).expect("a new uid");
+    agent.uid = new_uid(&socket.send_one(&request_message)).expect("a new uid");
     assert!(agent.join(&socket).is_some());
     first.settled().await;
     let created = json!({"metadata": {"creationTimestamp": Timestamp::now().to_string()}});
@@ -206,7 +206,7 @@ async fn only_a_newer_certificate_replaces_a_live_connection() {
     replica.settled().await;
     assert_eq!(replica.status(agent.uid).certificate.expect("a certificate").serial, "02");
     stale.send_one(&agent.report());
-    assert!(second.is_pinged() && !second.is_closed(), "whoever it is, the present one proves to be alive");
+    assert!(second.is_pinged() && !second.is_closed(), "the connected agent proves that it is alive");
 }
 
 #[tokio::test(start_paused = true)]
@@ -245,5 +245,5 @@ async fn agent_with_an_expired_certificate_can_enroll_again() {
     assert_eq!(new_uid(&replica.open_by(&token()).send_one(&agent.report())), None);
     replica.settled().await;
     assert_eq!(identity_of(&replica, agent.uid), TOKEN);
-    assert_eq!(*replica.credentials.returned.lock(), [agent.uid], "its fleet is told, once");
+    assert_eq!(*replica.credentials.returned.lock(), [agent.uid], "its fleet gets one event");
 }

@@ -14,7 +14,7 @@ async fn agent_object_moves_only_if_no_fleet_in_its_namespace_matches() {
         ("one elsewhere is better", vec![fleet("one", "edge").giving("of one"), higher.clone()], "one", None),
         ("there is none any more", vec![], "one", None),
         ("one elsewhere takes it", vec![higher.clone()], "two", Some("of two")),
-        ("its former home again", vec![fleet("one", "edge").giving("of one"), higher], "two", None),
+        ("its previous namespace again", vec![fleet("one", "edge").giving("of one"), higher], "two", None),
     ] {
         replica.publish(fleets);
         let offers: Vec<_> = socket.due().iter().filter_map(text).collect();

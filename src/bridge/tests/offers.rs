@@ -51,7 +51,7 @@ async fn configuration_in_the_status_is_not_offered_again_after_a_restart() {
     let replica = Replica::with(server, ("opamp-operator-0", "second"), edge());
     let socket = replica.open();
     let reply = socket.send_one(&agent.heartbeat());
-    assert!(asks_for_all(&reply), "nothing but the status is left of what it said");
+    assert!(asks_for_all(&reply), "nothing but the status is left of its reports");
     assert_eq!(offered(&reply), None);
     assert_eq!(offered(&socket.send_one(&agent.report_of(&hash, State::Applied))), None);
     replica.settled().await;
@@ -73,7 +73,7 @@ async fn status_attributes_are_used_until_the_agent_sends_its_description() {
     replica.kill();
     let replica = Replica::with(server, ("opamp-operator-0", "second"), edge("second"));
     let socket = replica.open();
-    assert_eq!(offered(&socket.send_one(&agent.heartbeat())), None, "nobody knows who it is");
+    assert_eq!(offered(&socket.send_one(&agent.heartbeat())), None, "the sender is unknown");
     advance(WRITE_DELAY).await;
     assert_eq!(socket.pushed().iter().map(text).collect::<Vec<_>>(), [Some("second".into())]);
     replica.settled().await;

@@ -21,7 +21,7 @@ async fn failed(replica: &Replica) -> (Socket, Agent, Bytes) {
     (socket, agent, hash)
 }
 
-fn wish(replica: &Replica, agent: &Agent, at: &str) {
+fn request_message(replica: &Replica, agent: &Agent, at: &str) {
     let spec = json!({"spec": {"reoffer": {"requestedAt": at}}});
     replica.server.modify("telemetry", &agent.uid.to_string(), &spec);
     replica.show();
@@ -40,7 +40,7 @@ async fn reoffer_request_is_served_once_after_it_is_written_to_the_status() {
         // The writer limits how often it writes the status of one agent.
         advance(Duration::from_secs(400)).await;
         replica.server.away_until(opamp_server::now().instant + Duration::from_secs(60));
-        wish(&replica, &agent, at);
+        request_message(&replica, &agent, at);
         advance(Duration::from_secs(50)).await;
         assert_eq!(socket.pushed(), [], "it is not written yet");
         assert_eq!(offered(&socket.send_one(&agent.heartbeat())), None);
@@ -64,7 +64,7 @@ async fn polling_agent_gets_the_reoffer_with_its_next_reply() {
     let hash = offered(&replica.poll(&agent.report())).expect("an offer");
     replica.poll(&agent.about(&hash, State::Failed, "no such exporter"));
     replica.settled().await;
-    wish(&replica, &agent, "2026-11-29T12:00:00Z");
+    request_message(&replica, &agent, "2026-11-29T12:00:00Z");
     replica.settled().await;
     let offers: Vec<_> = (0..5).map(|_| offered(&replica.poll(&agent.heartbeat()))).collect();
     assert_eq!(offers, [Some(hash), None, None, None, None]);
@@ -109,7 +109,7 @@ async fn only_one_replica_serves_a_reoffer_request() {
     assert_eq!(two.holder(agent.uid).0, "opamp-operator-1");
     // If there were two agents, one of them would have polled the first replica again by now.
     advance(Duration::from_secs(40)).await;
-    wish(&two, &agent, "2026-11-29T12:00:00Z");
+    request_message(&two, &agent, "2026-11-29T12:00:00Z");
     settled(&[&one, &two]).await;
     assert_eq!(offered(&two.poll(&agent.heartbeat())), Some(hash));
     // The agent polls the first replica again.

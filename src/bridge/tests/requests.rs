@@ -37,7 +37,7 @@ fn issuing() -> FleetEntry {
     edge(FrozenCertificate::Issued, "Bearer token-canary")
 }
 
-fn issuing_by_hand() -> FleetEntry {
+fn issuing_after_approval() -> FleetEntry {
     let mut fleet = issuing();
     fleet.enrollment.approval = Approval::Manual;
     fleet
@@ -133,7 +133,7 @@ async fn invalid_certificate_request_is_rejected_at_once_and_not_stored() {
     replica.settled().await;
     for (case, request) in [
         ("no PEM", "please".to_owned()),
-        ("another's uid", csr(&key(), Some(other.uid))),
+        ("the uid of another agent", csr(&key(), Some(other.uid))),
         ("two", csr(&key(), None) + &csr(&key(), None)),
     ] {
         let refusal = refusal(&socket.send_one(&asking(agent.heartbeat(), request.clone()))).expect(case);
@@ -161,11 +161,11 @@ async fn certificate_request_is_rejected_if_the_fleet_issues_none() {
 #[tokio::test(start_paused = true)]
 async fn certificate_request_is_submitted_after_the_agent_is_approved() {
     // CSR-04, AMB-29
-    let (leader, replica) = (Leader::new(), Replica::alone(vec![issuing_by_hand()]));
+    let (leader, replica) = (Leader::new(), Replica::alone(vec![issuing_after_approval()]));
     leader.trusted_by(&replica);
     let (socket, mut agent, _) = waiting(&replica).await;
     replica.settled().await;
-    assert_eq!(replica.requests.taken(), 0, "nobody has approved of it");
+    assert_eq!(replica.requests.taken(), 0, "it is not approved");
     let approval = json!({"spec": {"access": "Approved"}});
     replica.server.modify("telemetry", &agent.uid.to_string(), &approval);
     replica.settled().await;
@@ -179,7 +179,7 @@ async fn certificate_request_is_submitted_after_the_agent_is_approved() {
 
 #[tokio::test(start_paused = true)]
 async fn latest_valid_certificate_request_is_submitted_after_approval() {
-    let replica = Replica::alone(vec![issuing_by_hand()]);
+    let replica = Replica::alone(vec![issuing_after_approval()]);
     let (socket, mut agent, _) = waiting(&replica).await;
     assert!(refusal(&socket.send_one(&asking(agent.heartbeat(), "please"))).is_some());
     let latest = csr(&key(), None);
@@ -208,7 +208,7 @@ async fn replica_offers_a_certificate_requested_at_another_replica() {
     second.show_secret(leader.answer(&asked.holder, &asked.request));
     advance(WRITE_DELAY).await;
     assert!(socket.pushed().iter().find_map(settings).is_some());
-    assert_eq!(second.requests.taken(), 0, "nobody asked anew");
+    assert_eq!(second.requests.taken(), 0, "there is no new request");
 }
 
 #[tokio::test(start_paused = true)]
@@ -225,10 +225,10 @@ async fn request_with_a_foreign_subject_is_rejected_for_external_issuers() {
         let mut parameters = rcgen::CertificateParams::default();
         parameters.distinguished_name.push(rcgen::DnType::OrganizationName, "system:masters");
         let request = parameters.serialize_request(&key()).and_then(|request| request.pem()).expect("a request");
-        let told = refusal(&socket.send_one(&asking(agent.heartbeat(), request)));
+        let answers = refusal(&socket.send_one(&asking(agent.heartbeat(), request)));
         advance(WRITE_DELAY).await;
         assert_eq!(replica.requests.taken(), expected, "{issuer:?}");
-        assert_eq!(told.is_some(), expected == 0, "{issuer:?}: {told:?}");
+        assert_eq!(answers.is_some(), expected == 0, "{issuer:?}: {answers:?}");
     }
 }
 
@@ -239,14 +239,14 @@ async fn late_certificate_refusal_is_sent_once() {
     let (socket, mut agent, _) = waiting(&replica).await;
     let asked = replica.requests.last();
     let elsewhere = CertificateHolder { namespace: "bank".into(), ..holder(agent.uid) };
-    replica.show_secret(Leader::refuse(&elsewhere, &asked.request, "nobody has asked there"));
+    replica.show_secret(Leader::refuse(&elsewhere, &asked.request, "there is no request there"));
     let secret = Leader::refuse(&asked.holder, &asked.request, "the issuer refuses it");
     for _ in 0..2 {
         replica.show_secret(secret.clone());
     }
     advance(WRITE_DELAY).await;
-    let told: Vec<_> = socket.pushed().iter().filter_map(refusal).collect();
-    assert_eq!(told, ["the certificate request (CSR) was refused: the issuer refuses it"]);
+    let answers: Vec<_> = socket.pushed().iter().filter_map(refusal).collect();
+    assert_eq!(answers, ["the certificate request (CSR) was refused: the issuer refuses it"]);
     advance(Duration::from_secs(5)).await;
     replica.settled().await;
     let issued = certificate_issued(&replica.status(agent.uid)).expect("the condition");
@@ -272,8 +272,8 @@ async fn failed_request_submission_is_retried_while_the_agent_is_connected() {
     let other = by_token(&replica);
     other.send_one(&asking(second.report(), csr(&self::key(), None)));
     advance(WRITE_DELAY).await;
-    let told = other.pushed().iter().find_map(refusal).expect("a refusal");
-    assert!(told.contains("delete it"), "{told}");
+    let answers = other.pushed().iter().find_map(refusal).expect("a refusal");
+    assert!(answers.contains("delete it"), "{answers}");
     replica.requests.fail(vec![SubmitRequestError::Conflict]);
     let (gone, mut agent) = (by_token(&replica), able());
     gone.send_one(&asking(agent.report(), csr(&self::key(), None)));
@@ -291,11 +291,11 @@ async fn permanent_api_server_rejection_is_sent_to_the_agent_and_logged() {
     replica.requests.fail(vec![SubmitRequestError::Refused("422 Invalid".into()), refused(), refused()]);
     for _ in 0..3 {
         let (socket, ..) = waiting(&replica).await;
-        let told: Vec<_> = socket.pushed().iter().filter_map(refusal).collect();
-        assert!(matches!(&told[..], [told] if told.contains("the API server rejected it")), "{told:?}");
+        let answers: Vec<_> = socket.pushed().iter().filter_map(refusal).collect();
+        assert!(matches!(&answers[..], [answers] if answers.contains("the API server rejected it")), "{answers:?}");
     }
     advance(Duration::from_secs(60)).await;
-    assert_eq!(replica.requests.taken(), 0, "nobody has asked again");
+    assert_eq!(replica.requests.taken(), 0, "there is no new request");
     let warnings =
         lines.all().into_iter().filter(|line| line["level"] == "WARN" && line["fields"]["reason"].is_string());
     let warned: Vec<_> =
@@ -333,8 +333,8 @@ async fn certificate_capability_does_not_change_while_no_fleet_matches() {
     socket.due();
     assert_eq!(socket.send_one(&agent.heartbeat()).capabilities, 0, "nothing new");
     replica.publish(vec![edge(FrozenCertificate::None, "Bearer token-canary")]);
-    let told: Vec<_> = socket.due().iter().map(|message| message.capabilities & SERVED).collect();
-    assert_eq!(told, [0], "the fleet has changed its mind, and says so with its settings");
+    let answers: Vec<_> = socket.due().iter().map(|message| message.capabilities & SERVED).collect();
+    assert_eq!(answers, [0], "the new settings of the fleet change the capability");
 }
 
 #[tokio::test(start_paused = true)]
@@ -376,9 +376,9 @@ async fn certificate_request_waits_until_the_fleet_matches_again() {
 
 #[tokio::test(start_paused = true)]
 async fn certificate_request_waits_for_the_agent_description() {
-    // A previous replica told the agent that it can request certificates, but ended before it wrote anything about the
+    // A previous replica announced to the agent that it can request certificates, but ended before it wrote anything about the
     // agent.
-    for (case, selected, expected) in [("a member", "linux", 1), ("a stranger", "windows", 0)] {
+    for (case, selected, expected) in [("a member", "linux", 1), ("an unknown client", "windows", 0)] {
         let replica = Replica::alone(vec![issuing().selecting(selected)]);
         let (socket, mut agent) = (by_token(&replica), able());
         let reply = socket.send_one(&asking(agent.heartbeat(), csr(&key(), None)));
@@ -391,7 +391,7 @@ async fn certificate_request_waits_for_the_agent_description() {
         replica.publish(vec![issuing()]);
         socket.due();
         advance(WRITE_DELAY).await;
-        assert_eq!(replica.requests.taken(), expected, "{case}: what nobody served is not kept");
+        assert_eq!(replica.requests.taken(), expected, "{case}: an ignored request is not stored");
     }
 }
 

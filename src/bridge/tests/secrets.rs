@@ -1,6 +1,9 @@
 //! Agents quote their configuration in error messages. The operator redacts everything that came from a Secret.
 
-use opamp::messages::{ConnectionSettingsStatus, RemoteConfigStatuses as State};
+use opamp::{
+    messages::{ConnectionSettingsStatus, RemoteConfigStatuses as State},
+    offers::OfferKind,
+};
 
 use super::bench::{Agent, Replica, fleet, offered};
 
@@ -22,16 +25,16 @@ async fn agent_errors_do_not_reveal_current_or_previous_secrets() {
         socket.send_one(&agent.about(&hash, State::Failed, &format!("{number}: bad token {quoted}")));
         socket.send_one(&agent.unhealthy(&format!("cannot log in with {quoted}")));
         replica.settled().await;
-        let told = everything(&replica);
-        assert!(told.contains("bad token [redacted]"), "{told}");
-        assert!(!told.contains("canary"), "{told}");
+        let answers = everything(&replica);
+        assert!(answers.contains("bad token [redacted]"), "{answers}");
+        assert!(!answers.contains("canary"), "{answers}");
         // The next configuration follows at once, while the agent still reports errors about the previous one.
         replica.publish(edge(&format!("token: {}", ["canary-two", "canary-three", "canary-four"][number])));
         let next = offered(&socket.due()[0]).expect("an offer");
         socket.send_one(&agent.about(&hash, State::Failed, &format!("late: {quoted}")));
         replica.settled().await;
-        let told = everything(&replica);
-        assert!(told.contains("late: [redacted]") && !told.contains("canary"), "{told}");
+        let answers = everything(&replica);
+        assert!(answers.contains("late: [redacted]") && !answers.contains("canary"), "{answers}");
         hash = next;
     }
 }
@@ -41,13 +44,15 @@ async fn connection_settings_errors_are_redacted() {
     let replica = Replica::alone(edge("token: canary-one"));
     let (socket, mut agent) = (replica.open(), Agent::new());
     let hash = agent.join(&socket).expect("an offer");
-    let mut complaint = agent.report_of(&hash, State::Applied);
+    let mut error_text = agent.report_of(&hash, State::Applied);
     let error_message = "bad token canary-one".into();
-    complaint.connection_settings_status =
+    error_text.connection_settings_status =
         Some(ConnectionSettingsStatus { error_message, ..ConnectionSettingsStatus::default() });
-    socket.send_one(&complaint);
-    let kept =
-        replica.bridge.sessions.with_fast_path(agent.uid, |state| state.session.record().connection_settings.clone());
+    socket.send_one(&error_text);
+    let kept = replica
+        .bridge
+        .sessions
+        .inspect(agent.uid, |state| state.session.record().offers[OfferKind::ConnectionSettings].report.clone());
     assert_eq!(kept.flatten().expect("a status").error, "bad token [redacted]");
 }
 
@@ -60,12 +65,12 @@ async fn first_error_after_a_restart_is_redacted() {
     let server = replica.server.clone();
     replica.kill();
     let replica = Replica::with(server, ("opamp-operator-0", "second"), edge("token: canary-one"));
-    let mut complaint = agent.report_of(&hash, State::Failed);
-    complaint.remote_config_status.as_mut().expect("a status").error_message = "bad token canary-one".into();
-    replica.open().send_one(&complaint);
+    let mut error_text = agent.report_of(&hash, State::Failed);
+    error_text.remote_config_status.as_mut().expect("a status").error_message = "bad token canary-one".into();
+    replica.open().send_one(&error_text);
     replica.settled().await;
-    let told = everything(&replica);
-    assert!(told.contains("bad token [redacted]") && !told.contains("canary"), "{told}");
+    let answers = everything(&replica);
+    assert!(answers.contains("bad token [redacted]") && !answers.contains("canary"), "{answers}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,8 +84,8 @@ async fn previous_secrets_are_redacted_after_an_agent_reconnects() {
     replica.settled().await;
     replica.open().send_one(&agent.about(&hash, State::Failed, "bad token canary-one"));
     replica.settled().await;
-    let told = everything(&replica);
-    assert!(told.contains("bad token [redacted]") && !told.contains("canary"), "{told}");
+    let answers = everything(&replica);
+    assert!(answers.contains("bad token [redacted]") && !answers.contains("canary"), "{answers}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,17 +93,17 @@ async fn previous_revision_is_dropped_after_the_new_one_is_applied() {
     let replica = Replica::alone(edge("token: canary-one"));
     let (socket, mut agent) = (replica.open(), Agent::new());
     agent.join(&socket);
-    let formers = |replica: &Replica| {
+    let previous_states = |replica: &Replica| {
         replica
             .bridge
             .sessions
-            .with_fast_path(agent.uid, |state| state.assignment.quotable(&replica.bridge.catalog.load()).len())
+            .inspect(agent.uid, |state| state.assignment.quotable(&replica.bridge.parts.catalog.load()).len())
     };
-    assert_eq!(formers(&replica), Some(1));
+    assert_eq!(previous_states(&replica), Some(1));
     let mut agent = agent.clone();
     replica.publish(edge("token: canary-two"));
     let hash = offered(&socket.due()[0]).expect("an offer");
-    assert_eq!(formers(&replica), Some(2));
+    assert_eq!(previous_states(&replica), Some(2));
     socket.send_one(&agent.about(&hash, State::Applied, ""));
-    assert_eq!(formers(&replica), Some(1));
+    assert_eq!(previous_states(&replica), Some(1));
 }

@@ -22,25 +22,25 @@ fn edge() -> Vec<crate::fleets::FleetEntry> {
 #[tokio::test(start_paused = true)]
 async fn agent_above_the_session_limit_is_told_to_retry_later() {
     // THR-01, AMB-44
-    let replica = Replica::with_room(2, edge());
+    let replica = Replica::with_max_sessions(2, edge());
     let (socket, mut one, mut two, mut three) = (replica.open(), Agent::new(), Agent::new(), Agent::new());
     one.join(&socket);
     two.join(&replica.open());
     for _ in 0..3 {
         let error = socket.send_one(&three.report()).error_response.expect("an error");
         assert_eq!(error.r#type, 2);
-        let Some(Details::RetryInfo(info)) = error.details else { panic!("no time to come back") };
+        let Some(Details::RetryInfo(info)) = error.details else { panic!("no retry delay") };
         assert!(info.retry_after_nanoseconds >= 30_000_000_000);
     }
     let refused = replica.bridge.receive(&socket.connection, three.report().encode_to_vec().into(), now());
     assert_eq!(refused.instance_uid, Some(three.uid), "the server does not wait for the first message any more");
-    assert_eq!(socket.send(Vec::new())[0].error_response, None, "the other still speaks alone");
+    assert_eq!(socket.send(Vec::new())[0].error_response, None, "the connection still has one agent");
     assert_eq!(socket.send_one(&one.heartbeat()).error_response, None);
     assert_eq!(replica.poll(&three.report()).error_response.map(|error| error.r#type), Some(2), "over HTTP neither");
     socket.send_one(&one.goodbye());
     replica.settled().await;
     advance(Duration::from_secs(31)).await;
-    assert_eq!(replica.poll(&three.report()).error_response, None, "room was scarce, so it was made at once");
+    assert_eq!(replica.poll(&three.report()).error_response, None, "a full registry drops ended sessions at once");
 }
 
 /// Lets new agents of one client poll `times` times each. Returns how many of them were served.
@@ -60,7 +60,7 @@ fn two_fleets() -> Vec<FleetEntry> {
 
 #[tokio::test(start_paused = true)]
 async fn one_client_cannot_use_up_all_sessions_or_objects() {
-    let replica = Replica::with_room(3_000, two_fleets());
+    let replica = Replica::with_max_sessions(3_000, two_fleets());
     let (token, other) = (token(), principal("token:shop/edge"));
     assert_eq!(flood(&replica, &token, 4_000, 1), 2_700);
     let mut honest: Vec<_> = (0..100).map(|_| (replica.open_by(&other), Agent::new())).collect();
@@ -71,13 +71,17 @@ async fn one_client_cannot_use_up_all_sessions_or_objects() {
     assert_eq!(replica.server.list().len(), honest.len());
     assert!(unavailable(&replica.poll_by(&token, &Agent::new().report())).is_some(), "its client has had its share");
     advance(Duration::from_secs(91)).await;
-    assert_eq!(unavailable(&replica.poll_by(&token, &Agent::new().report())), None, "who never came back has gone");
+    assert_eq!(
+        unavailable(&replica.poll_by(&token, &Agent::new().report())),
+        None,
+        "agents without a second poll were dropped"
+    );
     assert!(replica.bridge.metrics.sessions.get() <= 1_101);
 }
 
 #[tokio::test(start_paused = true)]
 async fn flood_from_one_client_does_not_delay_objects_of_other_clients() {
-    let replica = Replica::with_room(10_000, two_fleets());
+    let replica = Replica::with_max_sessions(10_000, two_fleets());
     assert_eq!(flood(&replica, &token(), 3_000, 2), 3_000);
     advance(Duration::from_secs(10)).await;
     let (socket, mut agent) = (replica.open_by(&principal("token:shop/edge")), Agent::new());
@@ -85,7 +89,7 @@ async fn flood_from_one_client_does_not_delay_objects_of_other_clients() {
     advance(Duration::from_secs(2)).await;
     let objects = replica.server.list();
     assert!(objects.iter().any(|object| object["metadata"]["name"] == agent.uid.to_string()));
-    assert!(objects.len() < 3_000, "the crowd still waits: {}", objects.len());
+    assert!(objects.len() < 3_000, "the agents of the first client still wait: {}", objects.len());
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,7 +104,7 @@ async fn session_is_kept_for_ten_minutes_after_its_disconnect_is_written() {
         replica.settled().await;
         advance(Duration::from_secs(590)).await;
         let socket = replica.open();
-        assert!(!asks_for_all(&socket.send_one(&agent.heartbeat())), "a return within that is no gap");
+        assert!(!asks_for_all(&socket.send_one(&agent.heartbeat())), "the session still exists");
         socket.close();
     }
     replica.settled().await;
@@ -133,15 +137,15 @@ async fn client_that_only_requests_a_uid_leaves_no_session() {
     let replica = Replica::alone(edge());
     for number in 0..20 {
         let mut agent = Agent::new();
-        let wish = AgentToServer { flags: AgentToServerFlags::RequestInstanceUid as u64, ..agent.report() };
-        agent.uid = new_uid(&replica.poll(&wish)).expect("a new uid");
+        let request_message = AgentToServer { flags: AgentToServerFlags::RequestInstanceUid as u64, ..agent.report() };
+        agent.uid = new_uid(&replica.poll(&request_message)).expect("a new uid");
         if number < 10 {
             replica.poll(&agent.report());
         }
     }
     assert_eq!(replica.bridge.metrics.sessions.get(), 30);
     advance(Duration::from_secs(31)).await;
-    assert_eq!(replica.bridge.metrics.sessions.get(), 20, "those that were adopted are not told again");
+    assert_eq!(replica.bridge.metrics.sessions.get(), 20, "a session ends once its new uid is in use");
     advance(Duration::from_secs(640)).await;
     replica.settled().await;
     assert_eq!(replica.bridge.metrics.sessions.get(), 10);
@@ -159,11 +163,8 @@ async fn failed_disconnect_write_is_retried_before_the_session_is_dropped() {
     assert!(replica.status(agent.uid).conditions.iter().any(|condition| condition.reason == "ConnectionClosed"));
 }
 
-/// Including the data that the record points to and the writer's queue, an agent with eleven attributes takes 3.6 kB in
-/// 28 blocks.
 #[test]
-fn agent_state_adds_at_most_664_bytes_to_its_session() {
-    let (state, session) = (size_of::<crate::bridge::AgentState>(), size_of::<opamp::session::Session>());
-    assert!(state <= session + 664, "{state} bytes, of which the session takes {session}");
-    assert!(state <= 1_400, "{state} bytes");
+fn agent_state_with_its_session_takes_at_most_832_bytes() {
+    let state = size_of::<crate::bridge::agent_state::AgentState>();
+    assert!(state <= 832, "{state} bytes");
 }

@@ -170,8 +170,7 @@ async fn applied_settings_are_not_offered_again_after_a_restart() {
         socket.send_one(&next);
     }
     replica.settled().await;
-    let offer =
-        |agent: &Agent| replica.bridge.sessions.with_fast_path(agent.uid, |state| state.offer().connection_settings);
+    let offer = |agent: &Agent| replica.bridge.sessions.inspect(agent.uid, |state| state.offer().connection_settings);
     let (one, other) = (offer(&agent).flatten().expect("an offer"), offer(&away).flatten().expect("an offer"));
     assert!(Arc::ptr_eq(&one, &other), "it is kept once");
     assert!(shown(&replica, &mute).offered.is_some_and(|hash| hash.len() == 64), "it is presumed to have them");
@@ -221,8 +220,8 @@ async fn rotated_credential_is_offered_at_once_without_other_changes() {
     assert_eq!(after.connection_settings.and_then(|settings| settings.last_reported), Some(hex(&second)));
     assert_eq!((after.revision, after.remote_config), (before.revision, before.remote_config));
     assert_eq!(socket.due(), [], "once");
-    let told: String = replica.server.list().iter().map(ToString::to_string).collect();
-    assert!(!told.contains("canary"), "{told}");
+    let answers: String = replica.server.list().iter().map(ToString::to_string).collect();
+    assert!(!answers.contains("canary"), "{answers}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -231,15 +230,15 @@ async fn failed_settings_are_offered_again_only_on_a_users_request() {
     let replica = Replica::alone(plain("Bearer token-canary"));
     let (socket, mut agent) = (by_token(&replica), able());
     let (hash, _) = settings(&socket.send_one(&agent.report())).expect("settings");
-    let complaint = "401: Bearer token-canary is not welcome";
-    assert_eq!(settings(&socket.send_one(&about(&mut agent, &hash, State::Failed, complaint))), None);
+    let error_text = "401: Bearer token-canary is not welcome";
+    assert_eq!(settings(&socket.send_one(&about(&mut agent, &hash, State::Failed, error_text))), None);
     replica.settled().await;
     let failed = shown(&replica, &agent);
     assert_eq!((failed.status.as_deref(), failed.error.as_str()), (Some("Failed"), "401: [redacted] is not welcome"));
     assert_eq!(failed.failed.as_ref().map(|failed| failed.hash.as_str()), Some(hex(&hash).as_str()));
     for _ in 0..10 {
         advance(Duration::from_secs(60)).await;
-        assert_eq!(settings(&socket.send_one(&about(&mut agent, &hash, State::Failed, complaint))), None);
+        assert_eq!(settings(&socket.send_one(&about(&mut agent, &hash, State::Failed, error_text))), None);
     }
     let server = replica.server.clone();
     replica.kill();
@@ -248,8 +247,8 @@ async fn failed_settings_are_offered_again_only_on_a_users_request() {
     assert_eq!(settings(&socket.send_one(&agent.heartbeat())), None, "nor after a restart");
     replica.settled().await;
     advance(Duration::from_secs(400)).await;
-    let wish = json!({"spec": {"reoffer": {"requestedAt": "2026-11-29T12:00:00Z"}}});
-    replica.server.modify("telemetry", &agent.uid.to_string(), &wish);
+    let request_message = json!({"spec": {"reoffer": {"requestedAt": "2026-11-29T12:00:00Z"}}});
+    replica.server.modify("telemetry", &agent.uid.to_string(), &request_message);
     replica.settled().await;
     let again = socket.pushed().iter().find_map(settings).map(|(hash, _)| hash);
     assert_eq!(again, Some(hash.clone()));
@@ -257,8 +256,8 @@ async fn failed_settings_are_offered_again_only_on_a_users_request() {
     replica.settled().await;
     advance(Duration::from_secs(400)).await;
     replica.settled().await;
-    let mended = shown(&replica, &agent);
-    assert_eq!((mended.status.as_deref(), mended.failed), (Some("Applied"), None));
+    let corrected = shown(&replica, &agent);
+    assert_eq!((corrected.status.as_deref(), corrected.failed), (Some("Applied"), None));
 }
 
 #[tokio::test(start_paused = true)]
@@ -368,8 +367,12 @@ async fn settings_contain_the_ca_if_they_point_to_this_operator() {
         let tls = opamp.tls.expect("TLS settings");
         assert_eq!((tls.include_system_ca_certs_pool, tls.insecure_skip_verify), (true, false), "{host}");
         assert_eq!(tls.ca_pem_contents, if is_own { bundle.as_str() } else { "" }, "{host}");
-        let told = opamp.certificate.map(|certificate| certificate.ca_cert);
-        assert_eq!(told, (agent.capabilities == silent().capabilities).then(|| bundle.into()), "the supervisor's way");
+        let answers = opamp.certificate.map(|certificate| certificate.ca_cert);
+        assert_eq!(
+            answers,
+            (agent.capabilities == silent().capabilities).then(|| bundle.into()),
+            "the supervisor's way"
+        );
     }
 }
 
@@ -431,8 +434,7 @@ async fn unchanged_settings_offer_is_created_once() {
     let (hash, _) = settings(&socket.send_one(&agent.report())).expect("settings");
     socket.send_one(&about(&mut agent, &hash, State::Applied, ""));
     replica.settled().await;
-    let offer =
-        || replica.bridge.sessions.with_fast_path(agent.uid, |state| state.offer().connection_settings).flatten();
+    let offer = || replica.bridge.sessions.inspect(agent.uid, |state| state.offer().connection_settings).flatten();
     let first = offer().expect("an offer");
     replica.requests();
     let mut again = agent.clone();

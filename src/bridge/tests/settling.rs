@@ -18,7 +18,7 @@ async fn description_within_ten_seconds_avoids_an_unmatched_status() {
     let (socket, mut agent) = (replica.open(), Agent::new());
     socket.send_one(&without_description(&mut agent));
     advance(Duration::from_secs(9)).await;
-    assert!(replica.server.list().is_empty(), "nothing can be said of it yet");
+    assert!(replica.server.list().is_empty(), "its state is still unknown");
     assert_eq!(text(&socket.send_one(&agent.report())).as_deref(), Some("first"));
     replica.settled().await;
     assert_eq!(namespace_of(&replica.server, agent.uid), "telemetry", "it did not begin elsewhere");
@@ -44,8 +44,8 @@ async fn an_agent_without_a_description_is_unmatched_after_ten_seconds() {
 async fn agent_that_disconnects_in_its_first_message_is_recorded_and_dropped() {
     let replica = Replica::alone(vec![fleet("telemetry", "edge").giving("first")]);
     let mut agent = Agent::new();
-    let farewell = AgentToServer { agent_description: agent.report().agent_description, ..agent.goodbye() };
-    replica.open().send_one(&farewell);
+    let disconnect_message = AgentToServer { agent_description: agent.report().agent_description, ..agent.goodbye() };
+    replica.open().send_one(&disconnect_message);
     replica.settled().await;
     assert_eq!(replica.condition(agent.uid, ConditionType::Connected), "False, AgentDisconnected");
     advance(Duration::from_secs(660)).await;

@@ -42,7 +42,7 @@ async fn agent_that_changes_replica_is_claimed_once_by_the_new_one() {
     assert_eq!(b.requests(), patches(0));
     assert_eq!(b.condition(agent.uid, ConditionType::Connected), "True, SessionOpen");
     assert_eq!(new_uid(&socket.send_one(&agent.heartbeat())), None);
-    assert_eq!(a.bridge.metrics.sessions.get(), 0, "it speaks elsewhere, so its session is worth nothing here");
+    assert_eq!(a.bridge.metrics.sessions.get(), 0, "it uses another replica, so this one drops its session");
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +126,7 @@ async fn client_with_a_copied_uid_at_another_replica_gets_no_configuration() {
         let pushed = second.pushed();
         assert!(pushed.iter().all(|message| offered(message).is_none()));
         copy.uid = pushed.iter().find_map(new_uid).expect("another uid");
-        assert!(offered(&second.send_one(&copy.report())).is_some(), "as an agent of its own");
+        assert!(offered(&second.send_one(&copy.report())).is_some(), "as a separate agent");
         settled(&[&a, &b]).await;
         assert_eq!(a.holder(agent.uid).0, "replica-a");
         assert_eq!(a.condition(agent.uid, ConditionType::ConfigApplied), "True, Applied");
@@ -271,4 +271,23 @@ async fn configuration_that_failed_at_one_replica_is_not_offered_by_another() {
     assert_eq!(offered(&socket.send_one(&agent.report_of(&good, State::Applied))), None);
     settled(&[&a, &b]).await;
     assert_eq!(socket.pushed(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn polling_duplicate_of_a_websocket_at_another_replica_gets_a_new_uid() {
+    // DUP-02, DUP-03
+    let (a, b) = pair();
+    let (socket, mut agent) = (a.open(), Agent::new());
+    agent.join(&socket);
+    settled(&[&a, &b]).await;
+    advance(Duration::from_secs(2)).await;
+    let mut duplicate = Agent::of(agent.uid);
+    b.poll(&duplicate.report());
+    settled(&[&a, &b]).await;
+    assert!(socket.is_pinged());
+    socket.pong();
+    settled(&[&a, &b]).await;
+    assert!(new_uid(&b.poll(&duplicate.heartbeat())).is_some());
+    settled(&[&a, &b]).await;
+    assert_eq!(a.holder(agent.uid).0, "replica-a");
 }

@@ -8,7 +8,7 @@ use std::{
 
 use opamp::{
     InstanceUid,
-    offers::{ConfigHash, RemoteConfigOffer},
+    offers::{EncodedOffer, OfferHash},
     reports::Attributes,
 };
 use parking_lot::Mutex;
@@ -49,9 +49,9 @@ pub(super) struct OfferCache(Mutex<KnownOffers>);
 
 #[derive(Default)]
 struct KnownOffers {
-    by_inputs: HashMap<OfferInputs, Weak<RemoteConfigOffer>>,
+    by_inputs: HashMap<OfferInputs, Weak<EncodedOffer>>,
     /// Templates often produce the same files for many agents. All these agents share one offer.
-    by_hash: HashMap<ConfigHash, Weak<RemoteConfigOffer>>,
+    by_hash: HashMap<OfferHash, Weak<EncodedOffer>>,
 }
 
 impl OfferCache {
@@ -60,7 +60,7 @@ impl OfferCache {
     pub(super) fn get_or_compute(
         &self,
         inputs: OfferInputs,
-        compute: impl FnOnce() -> Result<Option<RemoteConfigOffer>, OfferError>,
+        compute: impl FnOnce() -> Result<Option<EncodedOffer>, OfferError>,
     ) -> OfferResult {
         let known = self.0.lock().by_inputs.get(&inputs).and_then(Weak::upgrade);
         if known.is_some() {
@@ -72,7 +72,7 @@ impl OfferCache {
 
 impl KnownOffers {
     /// Returns the known offer with the same content, or adds this one.
-    fn share(&mut self, inputs: OfferInputs, offer: RemoteConfigOffer) -> Arc<RemoteConfigOffer> {
+    fn share(&mut self, inputs: OfferInputs, offer: EncodedOffer) -> Arc<EncodedOffer> {
         let hash = offer.hash;
         let known = self.by_hash.get(&hash).and_then(Weak::upgrade);
         let offer = known.unwrap_or_else(|| Arc::new(offer));
@@ -84,7 +84,7 @@ impl KnownOffers {
 
 /// Adds an offer. If the map is full, first removes the offers that no agent has any more. If that frees less than
 /// half of the map, removes all offers; otherwise the map would soon have to be searched again.
-fn remember<K: Eq + Hash>(offers: &mut HashMap<K, Weak<RemoteConfigOffer>>, key: K, offer: &Arc<RemoteConfigOffer>) {
+fn remember<K: Eq + Hash>(offers: &mut HashMap<K, Weak<EncodedOffer>>, key: K, offer: &Arc<EncodedOffer>) {
     if offers.len() >= MAX_OFFERS {
         offers.retain(|_, offer| offer.strong_count() > 0);
         if offers.len() > MAX_OFFERS / 2 {
@@ -100,8 +100,8 @@ mod tests {
 
     #[test]
     fn offer_cache_stays_within_its_size_limit() {
-        let hash = ConfigHash::of(b"");
-        let offer = || Arc::new(RemoteConfigOffer { hash, encoded: "".into() });
+        let hash = OfferHash::of(b"");
+        let offer = || Arc::new(EncodedOffer { hash, encoded: "".into(), heartbeat: None });
         let (mut unused, mut used, held) = (HashMap::new(), HashMap::new(), offer());
         for key in 0..MAX_OFFERS + 2 {
             remember(&mut unused, key, &offer());

@@ -7,7 +7,7 @@ use minijinja::Value;
 use opamp::{
     InstanceUid,
     messages::{AgentConfigFile, AgentConfigMap, AgentRemoteConfig, ServerToAgent},
-    offers::{ConfigHash, RemoteConfigOffer},
+    offers::{EncodedOffer, OfferHash},
     reports::Attributes,
 };
 use prost::Message;
@@ -46,7 +46,7 @@ pub enum OfferError {
 }
 
 /// The offer of a revision for one agent, or `Ok(None)` if the revision has no files for it.
-pub type OfferResult = Result<Option<Arc<RemoteConfigOffer>>, OfferError>;
+pub type OfferResult = Result<Option<Arc<EncodedOffer>>, OfferError>;
 
 /// A revision with compiled templates and the offers that agents currently have.
 pub struct LoadedRevision {
@@ -178,7 +178,7 @@ fn encode(
     entries: &[&LoadedEntry],
     uid: &InstanceUid,
     attributes: &Attributes,
-) -> Result<Option<RemoteConfigOffer>, OfferError> {
+) -> Result<Option<EncodedOffer>, OfferError> {
     let mut config_map = BTreeMap::new();
     for loaded in entries {
         for (index, file) in loaded.entry.files.iter().enumerate() {
@@ -196,7 +196,7 @@ fn encode(
     if config_map.len() > 1 && config_map.contains_key("") {
         return Err(OfferError::FileNameClash(String::new()));
     }
-    let hash = ConfigHash::of_files(
+    let hash = OfferHash::of_files(
         config_map.iter().map(|(name, file)| (name.as_str(), file.content_type.as_str(), file.body.as_ref())),
     );
     let remote_config = AgentRemoteConfig {
@@ -204,13 +204,12 @@ fn encode(
         config_hash: Bytes::copy_from_slice(hash.as_bytes()),
     };
     let message = ServerToAgent { remote_config: Some(remote_config), ..ServerToAgent::default() };
-    Ok(Some(RemoteConfigOffer { hash, encoded: message.encode_to_vec().into() }))
+    Ok(Some(EncodedOffer { hash, encoded: message.encode_to_vec().into(), heartbeat: None }))
 }
 
 #[cfg(test)]
 mod tests {
     use opamp::reports::AttributeMap;
-
     use sha2::{Digest, Sha256};
 
     use super::*;
@@ -268,7 +267,7 @@ mod tests {
         revision.offer(&uid, &attributes(os, host), SecretContent::Offered)
     }
 
-    fn files(offer: &RemoteConfigOffer) -> Vec<(String, String)> {
+    fn files(offer: &EncodedOffer) -> Vec<(String, String)> {
         let message = ServerToAgent::decode(offer.encoded.clone()).unwrap();
         let remote_config = message.remote_config.unwrap();
         assert_eq!(&remote_config.config_hash[..], offer.hash.as_bytes());
@@ -316,7 +315,7 @@ mod tests {
             expected.update(part);
         }
         let revision = loaded(vec![entry("base", "", vec![file("a.yaml", "x: 1")])]);
-        let expected = ConfigHash::from_digest(expected.finalize().into());
+        let expected = OfferHash::from_digest(expected.finalize().into());
         assert_eq!(offer(&revision, "linux", "").unwrap().unwrap().hash, expected);
     }
 

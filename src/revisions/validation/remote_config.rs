@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use opamp::offers::ConfigHash;
+use opamp::offers::OfferHash;
 use serde_json::Value;
 
 use super::collector_config::Components;
@@ -130,7 +130,7 @@ impl Inspection {
     /// Returns the hash over all files and values, or `None` if one of them is invalid. It is computed like the hash in
     /// an offer: an agent that receives exactly these files, none of them a template, is offered the same hash.
     #[must_use]
-    pub fn hash(&self) -> Option<ConfigHash> {
+    pub fn hash(&self) -> Option<OfferHash> {
         if !self.findings.is_empty() {
             return None;
         }
@@ -138,7 +138,7 @@ impl Inspection {
         files.sort_by(|a, b| a.name.cmp(&b.name));
         let files = files.into_iter().map(|file| (&*file.name, &*file.content_type, &*file.body));
         let values = self.values.iter().map(|(name, value)| (&**name, "value", value.text.as_bytes()));
-        Some(ConfigHash::of_files(files.chain(values)))
+        Some(OfferHash::of_files(files.chain(values)))
     }
 
     /// Returns the total size of the resolved files and values in bytes.
@@ -155,7 +155,7 @@ impl Inspection {
             name: file.name.clone(),
             size: i64::try_from(file.body.len()).unwrap_or(i64::MAX),
             hash: match file.origin {
-                ContentOrigin::Inline | ContentOrigin::ConfigMap => Some(ConfigHash::of(&file.body).to_string()),
+                ContentOrigin::Inline | ContentOrigin::ConfigMap => Some(OfferHash::of(&file.body).to_string()),
                 ContentOrigin::Secret => None,
             },
         };
@@ -398,7 +398,7 @@ mod tests {
         let digest = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!(statuses[0].hash.as_deref(), Some(digest));
         let in_order_of_names = [("a", "text/yaml", &b""[..]), ("b", "", b"abc")];
-        assert_eq!(inspection.hash(), Some(ConfigHash::of_files(in_order_of_names.into_iter())));
+        assert_eq!(inspection.hash(), Some(OfferHash::of_files(in_order_of_names.into_iter())));
         assert_eq!(inspect(&spec("Disabled", "Opaque", &from_secret()), &BTreeMap::new()).hash(), None);
     }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 
-use super::AttributeMap;
+use super::attribute_map::AttributeMap;
 use crate::{
     messages::{AgentDescription, AnyValue, KeyValue, any_value::Value},
     text::truncate,
@@ -45,12 +45,12 @@ impl Attributes {
 #[must_use]
 pub fn attributes(description: &AgentDescription) -> Attributes {
     let identifying = collect(&description.identifying_attributes, KEYS_LIMIT, |_| true);
-    let room = KEYS_LIMIT - identifying.pairs().len();
-    let non_identifying = collect(&description.non_identifying_attributes, room, |key| identifying.get(key).is_none());
+    let limit = KEYS_LIMIT - identifying.pairs().len();
+    let non_identifying = collect(&description.non_identifying_attributes, limit, |key| identifying.get(key).is_none());
     Attributes { identifying, non_identifying }
 }
 
-fn collect(list: &[KeyValue], room: usize, admits: impl Fn(&str) -> bool) -> AttributeMap {
+fn collect(list: &[KeyValue], limit: usize, admits: impl Fn(&str) -> bool) -> AttributeMap {
     let mut kept: BTreeMap<&str, &KeyValue> = BTreeMap::new();
     for attribute in list {
         let key = attribute.key.as_str();
@@ -58,7 +58,7 @@ fn collect(list: &[KeyValue], room: usize, admits: impl Fn(&str) -> bool) -> Att
             continue;
         }
         kept.insert(key, attribute);
-        if kept.len() > room {
+        if kept.len() > limit {
             kept.pop_last();
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use crate::{messages::AgentConfigFile, offers::ConfigHash};
+use crate::{messages::AgentConfigFile, offers::OfferHash};
 
 /// The text of an effective configuration. The session passes it on once and does not keep it. `Debug` omits the
 /// content, because it may contain secrets.
@@ -34,7 +34,7 @@ pub struct EffectiveConfigSummary {
 pub fn summarise(text: &EffectiveConfigText) -> EffectiveConfigSummary {
     let files = text.files.iter().map(|(name, file)| (name.as_str(), file.content_type.as_str(), &file.body[..]));
     EffectiveConfigSummary {
-        hash: *ConfigHash::of_files(files).as_bytes(),
+        hash: *OfferHash::of_files(files).as_bytes(),
         size: text.files.values().map(|file| file.body.len()).sum(),
     }
 }

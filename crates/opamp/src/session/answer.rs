@@ -2,259 +2,193 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::{
     Session,
-    certificate_request::{PendingRefusal, REASON_LIMIT, SettingsRequest},
-    connection_settings,
-    effects::{Changed, Effects},
-    presence::DEFAULT_INTERVAL,
-    receive::{ProcessedMessage, SenderKind},
-    remote_config,
-    reply::{MessageRefusal, Outbound, ServerMessageFields, refuse, server_capabilities},
-    sent_offer::OfferTrigger,
+    duplicate_uid::Sender,
+    effects::{AgentMessage, Changed, Effects, ProcessedMessage, ReidentificationReason, SenderKind},
+    one_time::{CertificateAnswer, OneTimeMessage},
+    presence::{DEFAULT_INTERVAL, SessionEnd},
+    reply::{LastReply, MessageRefusal, Outbound, ServerMessageFields, assign_new_uid, refuse, server_capabilities},
 };
 use crate::{
     channel::Channel,
-    messages::{AgentCapabilities as Capability, ServerToAgentFlags},
-    offers::{CertificateRequests, ConnectionSettingsHash, ConnectionSettingsOffer, Offer},
-    reports::{OfferReport, OfferState},
+    messages::ServerToAgentFlags,
+    offers::{
+        CertificateRequests, EncodedOffer, Offer, OfferKind, PerKind,
+        history::{OfferDelivery, OfferRequest, OfferTarget, OfferTrigger},
+    },
     text::shorten,
     time::Now,
 };
 
-/// What the last reply contained. A retransmission of the message gets the same again (AMB-03, RTY-02).
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct LastReply {
-    flags: u64,
-    capabilities: u64,
-    has_remote_config: bool,
-    has_connection_settings: bool,
-    /// It answered a retransmission, so it may lack an offer that is due in the next reply.
-    pub(super) is_repeated: bool,
-}
-
-/// The trigger for each kind of offer.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct OfferTriggers {
-    pub(super) remote_config: OfferTrigger,
-    pub(super) connection_settings: OfferTrigger,
-}
+/// Maximum length of a refusal reason in bytes.
+const REASON_LIMIT: usize = 512;
 
 impl Session {
     /// Creates the reply to a message. The effects contain exactly one message for its channel, after all other
     /// messages.
     pub fn answer(&mut self, processed: ProcessedMessage, offer: &Offer, now: Now) -> Effects {
-        let ProcessedMessage { from, kind, request, mut effects, .. } = processed;
+        let ProcessedMessage { from, kind, mut effects, .. } = processed;
         let reply = match kind {
-            SenderKind::Agent { triggers, repeated } => {
-                match self.decide_request(request, triggers, repeated, offer, &mut effects) {
-                    Ok(triggers) => self.reply(triggers, repeated, offer, now, &mut effects).encode(self.uid),
-                    Err(refusal) => {
-                        // The next retransmission gets the content of the first reply again, unless it is refused, too.
-                        self.last_reply = repeated.unwrap_or_default();
-                        refusal
-                    }
-                }
-            }
-            SenderKind::Disconnecting(acknowledgement) | SenderKind::Other(acknowledgement) => {
-                acknowledgement.encode(self.uid)
-            }
+            SenderKind::Agent(message) => self.reply(message, offer, now, &mut effects),
+            SenderKind::Disconnecting(reply) | SenderKind::Other(reply) => reply,
         };
         effects.send.push((from, reply));
         effects
     }
 
-    /// Refuses a certificate that the agent requested earlier. An agent on a WebSocket is told at once. An agent that
-    /// polls or is disconnected is told once, in its next reply, and the session still processes the message for that
-    /// reply (CSR-07, AMB-29). `reason` is for users and must not contain secrets.
-    pub fn refuse_certificate(&mut self, reason: &str) -> Effects {
-        let mut effects = Effects::default();
-        let message = self.refusal(reason);
-        self.withdraw_consent();
-        match self.liveness.channel() {
-            Some(channel @ Channel::WebSocket(_)) => effects.send.push((channel, message)),
-            Some(Channel::Http) | None => {
-                self.late_refusal = Some(Box::new(PendingRefusal { message, is_sent: false }));
-            }
-        }
-        effects
-    }
-
-    /// Decides about the request in a message, as far as the session can. Returns the triggers for the offers in the
-    /// reply, or a refusal. An error excludes everything else (S2A-05), so capabilities and report requests wait for
-    /// the next reply after a refusal.
-    fn decide_request(
-        &mut self,
-        request: SettingsRequest,
-        triggers: OfferTriggers,
-        repeated: Option<LastReply>,
-        offer: &Offer,
-        effects: &mut Effects,
-    ) -> Result<OfferTriggers, Outbound> {
-        match (request, offer.certificate_requests) {
-            (SettingsRequest::Refused(reason), _) => {
-                self.withdraw_consent();
-                self.late_refusal = None;
-                Err(self.refusal(&reason))
-            }
-            (SettingsRequest::Invalid(violation), CertificateRequests::Served) => {
-                let refusal = refuse(Some(self.uid), &MessageRefusal::BadRequest(&violation));
-                effects.violation = Some(violation);
-                Err(refusal)
-            }
-            (SettingsRequest::Certificate(request), CertificateRequests::Served) => {
-                self.accept_request();
-                effects.certificate_request = Some(request);
-                Ok(triggers)
-            }
-            (SettingsRequest::Granted, _) => {
-                self.accept_request();
-                Ok(OfferTriggers { connection_settings: OfferTrigger::ReplyToRequest, ..triggers })
-            }
-            // The agent does not know the server's capabilities yet, or it ignores them. Send them again (AMB-32).
-            (SettingsRequest::Invalid(_) | SettingsRequest::Certificate(_), CertificateRequests::NotServed) => {
-                self.announced_requests = None;
-                self.due_refusal(repeated).map_or(Ok(triggers), Err)
-            }
-            (SettingsRequest::Nothing, _) => self.due_refusal(repeated).map_or(Ok(triggers), Err),
-        }
-    }
-
-    /// Allows one offer of connection settings, which contains the requested certificate.
-    fn accept_request(&mut self) {
-        self.connection_settings.get_or_insert_default().has_consent = true;
-        self.late_refusal = None;
-    }
-
-    /// Withdraws the consent to an offer, because the agent does not get the certificate.
-    fn withdraw_consent(&mut self) {
-        if let Some(offers) = &mut self.connection_settings {
-            offers.has_consent = false;
-        }
-    }
-
-    fn refusal(&self, reason: &str) -> Outbound {
-        refuse(Some(self.uid), &MessageRefusal::Certificate { reason: &shorten(reason, REASON_LIMIT) })
-    }
-
-    /// Returns the late refusal if it is the reply to this message.
-    fn due_refusal(&mut self, repeated: Option<LastReply>) -> Option<Outbound> {
-        let late = self.late_refusal.as_mut()?;
-        if late.is_sent && repeated.is_none() {
-            self.late_refusal = None;
-            return None;
-        }
-        late.is_sent = true;
-        Some(late.message.clone())
-    }
-
-    /// Sends due offers and report requests to an agent on a WebSocket. An agent that polls gets them in its next reply
-    /// instead (WS-06, HTTP-02, CFG-03). Configuration and connection settings go into one message, because clients
-    /// handle each part separately.
+    /// Sends one-time messages, due offers and report requests to an agent on a WebSocket. An agent that polls gets them
+    /// in its next replies instead (WS-06, HTTP-02, CFG-03). All offers go into one message, because clients handle each
+    /// part separately.
     pub fn push(&mut self, offer: &Offer, now: Now) -> Effects {
         let mut effects = Effects::default();
-        let Some(channel @ Channel::WebSocket(_)) = self.liveness.channel() else { return effects };
-        let triggers = OfferTriggers { remote_config: OfferTrigger::Push, connection_settings: OfferTrigger::Push };
-        let mut fields = self.due_offers(triggers, offer, now, &mut effects);
-        fields.flags = if self.full_state_request.is_due() { self.due_report_flags(now) } else { 0 };
-        if fields.remote_config.is_some() || fields.connection_settings.is_some() || fields.flags != 0 {
-            if self.announced_requests.is_some() {
-                fields.capabilities = self.announce_capabilities(channel, offer.certificate_requests);
+        let Some(channel @ Channel::WebSocket(_)) = self.channel() else { return effects };
+        while let Some(message) = self.dequeue(OfferTrigger::Push, now, &mut effects) {
+            effects.send.push((channel, message));
+            if self.channel() != Some(channel) {
+                return effects;
             }
+        }
+        let offers = self.due_offers(PerKind::from_fn(|_| OfferTrigger::Push), offer, now, &mut effects);
+        let flags = if self.full_state_request.is_due() { self.due_report_flags(now) } else { 0 };
+        if offers.0.iter().any(Option::is_some) || flags != 0 {
+            let capabilities = self.announced_requests.map_or(0, |_| self.due_capabilities(offer.certificate_requests));
+            let fields = ServerMessageFields { offers, flags, capabilities, new_uid: None };
             effects.send.push((channel, fields.encode(self.uid)));
         }
         effects
     }
 
-    /// Creates the reply to the agent of the session: report requests, offers and the server's capabilities.
-    fn reply(
-        &mut self,
-        triggers: OfferTriggers,
-        repeated: Option<LastReply>,
-        offer: &Offer,
-        now: Now,
-        effects: &mut Effects,
-    ) -> ServerMessageFields {
-        // A status in a retransmission is not new.
-        let repeat = |was_sent: bool, trigger: OfferTrigger| {
-            let is_again = was_sent || trigger == OfferTrigger::ReplyToStatus;
-            if is_again { OfferTrigger::ReplyToRetransmission } else { trigger }
-        };
-        let triggers = repeated.map_or(triggers, |previous| OfferTriggers {
-            remote_config: repeat(previous.has_remote_config, triggers.remote_config),
-            connection_settings: repeat(previous.has_connection_settings, triggers.connection_settings),
+    /// Creates the reply to the agent of the session. An error or a one-time message excludes everything else (S2A-05),
+    /// so offers, capabilities and report requests then wait for the next reply.
+    fn reply(&mut self, message: AgentMessage, offer: &Offer, now: Now, effects: &mut Effects) -> Outbound {
+        let AgentMessage { has_status, is_repeated, has_request } = message;
+        if !is_repeated {
+            self.last_reply = LastReply::default();
+        }
+        match (has_request, offer.certificate_requests) {
+            (Ok(false), _) | (Ok(true), CertificateRequests::Served) => {}
+            // The agent does not know the server's capabilities yet, or it ignores them. Send them again (AMB-32).
+            (_, CertificateRequests::NotServed) => self.announced_requests = None,
+            (Err(violation), CertificateRequests::Served) => {
+                return refuse(Some(self.uid), &MessageRefusal::BadRequest(effects.violation.insert(violation)));
+            }
+        }
+        let trigger = if is_repeated { OfferTrigger::ReplyToRetransmission } else { OfferTrigger::Reply };
+        if let Some(message) = self.dequeue(trigger, now, effects) {
+            return message;
+        }
+        let previous = self.last_reply;
+        let triggers = PerKind::from_fn(|kind| match (has_status[kind] || previous.has_offer[kind], is_repeated) {
+            (true, true) => OfferTrigger::ReplyToRetransmission,
+            (true, false) => OfferTrigger::ReplyToStatus,
+            (false, _) => OfferTrigger::Reply,
         });
-        let previous = repeated.unwrap_or_default();
-        let mut fields = self.due_offers(triggers, offer, now, effects);
-        let channel = self.liveness.channel().unwrap_or(Channel::Http);
-        fields.capabilities = previous.capabilities | self.announce_capabilities(channel, offer.certificate_requests);
-        fields.flags = previous.flags | self.due_report_flags(now);
-        self.last_reply = LastReply {
-            flags: fields.flags,
-            capabilities: fields.capabilities,
-            has_remote_config: fields.remote_config.is_some(),
-            has_connection_settings: fields.connection_settings.is_some(),
-            is_repeated: repeated.is_some(),
-        };
-        fields
+        let offers = self.due_offers(triggers, offer, now, effects);
+        let capabilities = previous.capabilities | self.due_capabilities(offer.certificate_requests);
+        let flags = previous.flags | self.due_report_flags(now);
+        let has_offer = PerKind::from_fn(|kind| offers[kind].is_some());
+        self.last_reply = LastReply { flags, capabilities, has_offer, is_repeated };
+        ServerMessageFields { offers, flags, capabilities, new_uid: None }.encode(self.uid)
     }
 
-    /// Returns the offers that are due.
-    fn due_offers(
-        &mut self,
-        triggers: OfferTriggers,
-        offer: &Offer,
-        now: Now,
-        effects: &mut Effects,
-    ) -> ServerMessageFields {
-        let arrived = self.delivered_settings();
-        let config = remote_config::decide(&mut self.remote_config, &self.record, offer, triggers.remote_config, now);
-        let (offers, trigger) = (&mut self.connection_settings, triggers.connection_settings);
-        let settings = connection_settings::decide(offers, &self.record, offer, trigger, now);
-        if self.delivered_settings() != arrived {
-            effects.changed = effects.changed.max(Changed::Configuration);
-        }
-        let config = config.unwrap_or_else(|refused| {
-            self.record.failed_config = Some(refused);
-            effects.changed = Changed::Failure;
-            None
-        });
-        let settings = settings.unwrap_or_else(|refused| {
-            self.record.failed_connection_settings = Some(refused.into());
-            effects.changed = Changed::Failure;
-            None
-        });
-        if settings.is_some() && self.duplicate_candidates.are_expired(now.instant) {
-            // Clients reconnect to apply connection settings, so do not wait for another poll.
-            self.liveness.expect_no_poll();
-        }
-        self.heartbeat_interval =
-            offer.connection_settings.as_deref().and_then(|settings| self.applied_interval(settings));
-        ServerMessageFields {
-            remote_config: config.map(|due| due.encoded.clone()),
-            connection_settings: settings.map(|due| due.encoded.clone()),
-            ..ServerMessageFields::default()
+    /// Queues a message for [`Self::push`] or the next reply, unless the same message already waits.
+    pub fn enqueue(&mut self, message: OneTimeMessage) {
+        let queue = self.queue.get_or_insert_default();
+        if !queue.waiting.contains(&message) {
+            queue.waiting.push_back(message);
         }
     }
 
-    /// Returns the heartbeat interval of these settings if the agent has applied them. An agent that reports no status
-    /// may have lost them since then and use its default interval again.
-    fn applied_interval(&self, settings: &ConnectionSettingsOffer) -> Option<Duration> {
-        let has_applied =
-            |report: &OfferReport| report.state == OfferState::Applied && report.hash == settings.hash.as_bytes();
-        if self.record.connection_settings.as_deref().is_some_and(has_applied) {
-            return Some(settings.heartbeat);
+    /// Returns whether one-time messages wait for [`Self::push`] or a reply.
+    #[must_use]
+    pub fn has_queued_messages(&self) -> bool {
+        self.queue.as_ref().is_some_and(|queue| !queue.waiting.is_empty())
+    }
+
+    /// Records the decision about the agent's last certificate request. It replaces earlier decisions.
+    pub fn answer_certificate_request(&mut self, answer: CertificateAnswer) {
+        self.cancel(|message| matches!(message, OneTimeMessage::CertificateRefusal(_)));
+        self.offers[OfferKind::ConnectionSettings].get_or_insert_default().request = match answer {
+            CertificateAnswer::Pending => Some(OfferRequest::Next),
+            CertificateAnswer::Offered => Some(OfferRequest::Current),
+            CertificateAnswer::Refused(reason) => {
+                self.enqueue(OneTimeMessage::CertificateRefusal(shorten(&reason, REASON_LIMIT)));
+                None
+            }
+        };
+    }
+
+    /// Removes the messages that no longer apply.
+    pub(super) fn cancel(&mut self, is_obsolete: fn(&OneTimeMessage) -> bool) {
+        if let Some(queue) = &mut self.queue {
+            queue.waiting.retain(|message| !is_obsolete(message));
+            queue.last_reply.take_if(|message| is_obsolete(message));
         }
-        let is_silent = !self.record.capabilities.has(Capability::ReportsConnectionSettingsStatus);
-        let has_arrived = is_silent && self.delivered_settings() == Some(settings.hash);
-        has_arrived.then(|| {
-            if settings.heartbeat.is_zero() { Duration::ZERO } else { settings.heartbeat.max(DEFAULT_INTERVAL) }
+    }
+
+    /// Returns the next one-time message for the connected agent.
+    fn dequeue(&mut self, trigger: OfferTrigger, now: Now, effects: &mut Effects) -> Option<Outbound> {
+        let (presence, mut queue) = (self.presence?, self.queue.take()?);
+        let repeated = queue.last_reply.take().filter(|_| trigger == OfferTrigger::ReplyToRetransmission);
+        let message = repeated.or_else(|| queue.waiting.pop_front())?;
+        queue.last_reply = (trigger != OfferTrigger::Push).then(|| message.clone());
+        self.queue = Some(queue);
+        Some(match &message {
+            OneTimeMessage::NewUid => {
+                let sender = Sender { channel: presence.channel, message: self.last_message, remote: presence.remote };
+                let to = self.reidentify(sender, ReidentificationReason::Duplicate, now, effects);
+                self.mark_disconnected(SessionEnd::Reidentified, now, effects);
+                assign_new_uid(self.uid, to)
+            }
+            OneTimeMessage::CertificateRefusal(reason) => {
+                refuse(Some(self.uid), &MessageRefusal::Certificate { reason })
+            }
         })
     }
 
-    /// Returns the connection settings that have arrived at the agent, as far as the server can tell without a report.
-    pub(super) fn delivered_settings(&self) -> Option<ConnectionSettingsHash> {
-        self.connection_settings.as_ref()?.delivered
+    /// Returns the offers that are due, and records them as sent.
+    fn due_offers(
+        &mut self,
+        triggers: PerKind<OfferTrigger>,
+        offer: &Offer,
+        now: Now,
+        effects: &mut Effects,
+    ) -> PerKind<Option<Bytes>> {
+        let due = PerKind::from_fn(|kind| {
+            let (offer, rules) = (offer.of(kind)?, kind.rules());
+            let (history, status) = (self.offers[kind].get_or_insert_default(), &mut self.record.offers[kind]);
+            let delivered = history.delivered;
+            let target = OfferTarget { rules, hash: offer.hash, capabilities: self.record.capabilities, status };
+            let is_due = history.take_due(&target, triggers[kind], now).unwrap_or_else(|failed| {
+                status.failed = Some(Box::new(failed));
+                effects.mark(Changed::Failure);
+                false
+            });
+            if history.delivered != delivered {
+                effects.mark(Changed::Configuration);
+            }
+            if is_due && rules.delivery == OfferDelivery::Once && self.duplicate_candidates.are_expired(now.instant) {
+                self.expect_reconnect();
+            }
+            is_due.then(|| offer.encoded.clone())
+        });
+        self.heartbeat_interval =
+            OfferKind::ALL.into_iter().find_map(|kind| self.applied_interval(kind, offer.of(kind)?));
+        due
+    }
+
+    /// Returns the heartbeat interval of an offer if the agent has applied it. An agent that reports no status may have
+    /// lost the offer since then and use its default interval again.
+    fn applied_interval(&self, kind: OfferKind, offer: &EncodedOffer) -> Option<Duration> {
+        let interval = offer.heartbeat?;
+        if self.record.offers[kind].is_applied(offer.hash.as_bytes()) {
+            return Some(interval);
+        }
+        let assumed = if interval.is_zero() { interval } else { interval.max(DEFAULT_INTERVAL) };
+        (self.delivered(kind) == Some(offer.hash)).then_some(assumed)
     }
 
     /// Returns the flags for the next message. After a full report, the server sends its capabilities again (AMB-05).
@@ -270,25 +204,17 @@ impl Session {
         flags
     }
 
-    /// Returns the capabilities for a message, and records that the agent gets them.
-    fn announce_capabilities(&mut self, channel: Channel, served: CertificateRequests) -> u64 {
-        due_capabilities(self.announced_requests.replace(served), served, channel)
+    /// Returns the server's capabilities, or 0 if the next message does not need them. HTTP replies always contain them.
+    /// On a WebSocket, the server sends them when they are due or have changed (AMB-05).
+    fn due_capabilities(&mut self, served: CertificateRequests) -> u64 {
+        let is_known = self.announced_requests.replace(served) == Some(served);
+        let polls = self.presence.is_some_and(|presence| presence.channel == Channel::Http);
+        if is_known && !polls { 0 } else { server_capabilities(served) }
     }
 
     /// Returns an acknowledgement for the agent of this session. It does not depend on the offer.
-    pub(super) fn acknowledgement(&mut self, channel: Channel) -> ServerMessageFields {
-        let served = self.announced_requests.unwrap_or_default();
-        let capabilities = self.announce_capabilities(channel, served);
-        ServerMessageFields { capabilities, ..ServerMessageFields::default() }
+    pub(super) fn acknowledgement(&mut self) -> Outbound {
+        let capabilities = self.due_capabilities(self.announced_requests.unwrap_or_default());
+        ServerMessageFields { capabilities, ..ServerMessageFields::default() }.encode(self.uid)
     }
-}
-
-/// Returns the server's capabilities, or 0 if the message does not need them. HTTP replies always contain them. On a
-/// WebSocket, the server sends them when they are due or have changed (AMB-05). `announced` is what it sent last.
-pub(super) fn due_capabilities(
-    announced: Option<CertificateRequests>,
-    served: CertificateRequests,
-    channel: Channel,
-) -> u64 {
-    if channel != Channel::Http && announced == Some(served) { 0 } else { server_capabilities(served) }
 }

@@ -14,7 +14,7 @@ const NEW_UID_GRACE_PERIOD: Duration = Duration::from_secs(600);
 const MAX_CANDIDATES: usize = 16;
 
 /// What identifies the sender of a message.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Sender {
     pub(super) channel: Channel,
     /// Number and digest of the message. `None` for a bare poll.
@@ -25,16 +25,16 @@ pub(super) struct Sender {
 
 /// A sender that is not, or not yet, accepted as the agent of this session.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct DuplicateCandidate {
+struct DuplicateCandidate {
     /// The sender of the last message. `message` is the last one with a sequence number.
-    pub(super) sender: Sender,
+    sender: Sender,
     last_seen: Instant,
-    pub(super) status: DuplicateCandidateStatus,
+    status: CandidateStatus,
 }
 
 /// The state of a candidate.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum DuplicateCandidateStatus {
+pub(super) enum CandidateStatus {
     /// Pending. The candidate is the agent unless the older connection shows before this time that it is alive.
     Pending { until: Instant },
     /// Another agent, which polls. It gets a new instance UID with its next reply.
@@ -54,12 +54,12 @@ impl DuplicateCandidates {
     /// message must repeat or follow the last message of the candidate. A bare poll has no number and matches every
     /// candidate that has only sent bare polls. If several candidates match, the one with the same remote address is
     /// chosen, or else the newest: an agent that restarts a few times leaves many candidates behind.
-    pub(super) fn recognise(&mut self, sender: Sender, now: Instant) -> Option<DuplicateCandidateStatus> {
+    pub(super) fn recognise(&mut self, sender: Sender, now: Instant) -> Option<CandidateStatus> {
         self.0.retain(|candidate| !candidate.is_expired(now));
         let candidates = self.0.iter().enumerate().filter(|(_, candidate)| candidate.may_be(&sender));
         let (index, _) = candidates
             .max_by_key(|(index, candidate)| (candidate.sender.remote == sender.remote, candidate.last_seen, *index))?;
-        if self.0[index].status == DuplicateCandidateStatus::Duplicate {
+        if self.0[index].status == CandidateStatus::Duplicate {
             return Some(self.0.remove(index).status);
         }
         let candidate = &mut self.0[index];
@@ -73,23 +73,13 @@ impl DuplicateCandidates {
         self.0.iter().any(|candidate| candidate.sender.remote == sender.remote && candidate.may_be(sender))
     }
 
-    /// Adds a pending candidate, to be decided at `until`.
-    pub(super) fn add_pending(&mut self, sender: Sender, until: Instant, now: Instant) {
-        self.add(DuplicateCandidate { sender, last_seen: now, status: DuplicateCandidateStatus::Pending { until } });
-    }
-
-    /// Adds another agent and returns its new instance UID.
-    pub(super) fn add_duplicate(&mut self, sender: Sender, now: Instant) -> InstanceUid {
-        let to = InstanceUid::generate();
-        self.add(DuplicateCandidate { sender, last_seen: now, status: DuplicateCandidateStatus::Reidentified { to } });
-        to
-    }
-
-    fn add(&mut self, candidate: DuplicateCandidate) {
+    /// Adds a candidate, or replaces the pending one that sent this message.
+    pub(super) fn add(&mut self, sender: Sender, status: CandidateStatus, now: Instant) {
+        self.0.retain(|candidate| !candidate.is_pending() || candidate.sender != sender);
         if self.0.len() == MAX_CANDIDATES {
             self.0.remove(0);
         }
-        self.0.push(candidate);
+        self.0.push(DuplicateCandidate { sender, last_seen: now, status });
     }
 
     /// Treats all pending candidates as other agents. Returns the new instance UIDs of those on a WebSocket. Those that
@@ -98,11 +88,11 @@ impl DuplicateCandidates {
         let mut reidentified = Vec::new();
         for candidate in self.0.iter_mut().filter(|candidate| candidate.is_pending()) {
             if candidate.channel() == Channel::Http {
-                candidate.status = DuplicateCandidateStatus::Duplicate;
+                candidate.status = CandidateStatus::Duplicate;
                 continue;
             }
             let to = InstanceUid::generate();
-            candidate.status = DuplicateCandidateStatus::Reidentified { to };
+            candidate.status = CandidateStatus::Reidentified { to };
             reidentified.push((candidate.channel(), to));
         }
         reidentified
@@ -110,27 +100,22 @@ impl DuplicateCandidates {
 
     /// Removes and returns the pending candidate that is most likely the agent. Candidates from the agent's last
     /// address are preferred, then those on a WebSocket, then the newest. The others stay pending.
-    pub(super) fn take_successor(&mut self, previous: Option<RemoteAddress>) -> Option<DuplicateCandidate> {
+    pub(super) fn take_successor(&mut self, previous: RemoteAddress) -> Option<Sender> {
         let candidates = self.0.iter().enumerate().filter(|(_, candidate)| candidate.is_pending());
         let (index, _) = candidates.max_by_key(|(index, candidate)| {
-            let stayed = previous.is_some_and(|previous| previous.address == candidate.sender.remote.address);
+            let stayed = previous.address == candidate.sender.remote.address;
             (stayed, candidate.channel() != Channel::Http, candidate.last_seen, *index)
         })?;
-        Some(self.0.remove(index))
+        Some(self.0.remove(index).sender)
     }
 
     /// Sets a new deadline for all pending candidates, because they now compete with another connection.
     pub(super) fn set_deadline(&mut self, deadline: Instant) {
         for candidate in &mut self.0 {
-            if let DuplicateCandidateStatus::Pending { until } = &mut candidate.status {
+            if let CandidateStatus::Pending { until } = &mut candidate.status {
                 *until = deadline;
             }
         }
-    }
-
-    /// Returns whether a candidate is pending.
-    pub(super) fn has_pending(&self) -> bool {
-        self.0.iter().any(DuplicateCandidate::is_pending)
     }
 
     /// Returns whether all candidates have been silent for so long that the session would not recognise them.
@@ -141,7 +126,7 @@ impl DuplicateCandidates {
     /// Returns when the session treats the older connection as dead.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let ends = self.0.iter().filter_map(|candidate| {
-            if let DuplicateCandidateStatus::Pending { until } = candidate.status { Some(until) } else { None }
+            if let CandidateStatus::Pending { until } = candidate.status { Some(until) } else { None }
         });
         ends.min()
     }
@@ -159,10 +144,8 @@ impl DuplicateCandidates {
 
     /// Removes the candidate that has begun to use its new instance UID, and returns its channel.
     pub(super) fn forget_uid(&mut self, uid: InstanceUid) -> Option<Channel> {
-        let index = self
-            .0
-            .iter()
-            .position(|candidate| candidate.status == DuplicateCandidateStatus::Reidentified { to: uid })?;
+        let index =
+            self.0.iter().position(|candidate| candidate.status == CandidateStatus::Reidentified { to: uid })?;
         Some(self.0.remove(index).channel())
     }
 
@@ -178,7 +161,7 @@ impl DuplicateCandidate {
     }
 
     fn is_pending(&self) -> bool {
-        matches!(self.status, DuplicateCandidateStatus::Pending { .. })
+        matches!(self.status, CandidateStatus::Pending { .. })
     }
 
     fn is_expired(&self, now: Instant) -> bool {

@@ -18,28 +18,22 @@ impl Session {
     #[must_use]
     pub fn take_heartbeat(&mut self, heartbeat: &Heartbeat, from: ConnectionId, now: Instant) -> bool {
         let next = MessageKey { number: heartbeat.sequence_num, digest: heartbeat.digest };
-        let is_next = self.sequence.last().is_some_and(|last| next.follows(last));
+        let is_next = self.last_message.is_some_and(|last| next.follows(last));
         let has_same_capabilities = heartbeat.capabilities.is_none_or(|now| now == self.record.capabilities);
-        let is_taken = is_next
-            && has_same_capabilities
-            && !self.last_reply.is_repeated
-            && self.liveness.record_heartbeat(Channel::WebSocket(from), now);
-        if is_taken {
-            let _ = self.sequence.advance(next);
-        }
-        is_taken
+        let is_plain = is_next && has_same_capabilities && !self.last_reply.is_repeated;
+        let presence = self.presence.as_mut().filter(|presence| is_plain && presence.is_on(Channel::WebSocket(from)));
+        let Some(presence) = presence else { return false };
+        presence.record(presence.remote, now);
+        self.last_message = Some(next);
+        true
     }
 
     /// Returns when the next reply repeats a report request or an offer, even if nothing else happens before. `None`:
     /// never.
     #[must_use]
     pub fn next_retry(&self, now: Instant) -> Option<Instant> {
-        let retries = [
-            self.full_state_request.retry_at(),
-            self.components_request.retry_at(),
-            self.remote_config.sent.map(|sent| sent.retry_at),
-            self.connection_settings.as_ref().and_then(|offers| offers.history.sent).map(|sent| sent.retry_at),
-        ];
-        retries.into_iter().flatten().filter(|at| *at > now).min()
+        let reports = [self.full_state_request.retry_at(), self.components_request.retry_at()];
+        let offers = self.offers.0.iter().flatten().map(|history| history.retry_at());
+        offers.chain(reports).flatten().filter(|at| *at > now).min()
     }
 }

@@ -5,10 +5,11 @@
 //! * the **record**: what the agent has reported. A newer report replaces a part completely ([`AgentRecord`]).
 //! * the **sequence**: number and digest of the last message, across all connections and transports. It shows whether
 //!   the record is complete. If not, the session requests a full report, once for each reason.
-//! * the **liveness**: the channel that the agent uses, or how it disconnected.
+//! * the **presence**: the channel that the agent uses, or how it disconnected.
 //! * the **duplicate candidates**: other senders with the same instance UID. A candidate is pending until the session
 //!   knows whether the older connection is alive. A candidate that is another agent gets a new instance UID.
 //! * the **offers** of this session, so that the server repeats them neither too often nor too rarely.
+//! * the queue of **one-time messages**.
 //!
 //! [`Session::receive`] processes a message, and [`Session::answer`] creates the reply. Between the two calls, the
 //! caller looks up the offer, which may depend on the message. [`Session::push`], [`Session::expire`],
@@ -16,75 +17,64 @@
 //! `ServerToAgent`, whether reply or push. A heartbeat that reports nothing new takes the fast path:
 //! [`Session::take_heartbeat`].
 //!
-//! An agent may request a certificate. The session passes the request to its caller and knows nothing about
-//! certificates. The caller refuses the request at once ([`ProcessedMessage::refuse_certificate`]) or later
-//! ([`Session::refuse_certificate`]), or it offers connection settings with a certificate.
+//! The session does not decide about certificate requests. The caller reads a request from the message, and calls
+//! [`Session::answer_certificate_request`] before the reply, and again if it refuses the request later.
 //!
 //! A session must not depend on sockets, tasks, Kubernetes, fleets, revisions or access control. Time and offer are
 //! arguments, and the caller has already authorized the sender. A session stores no protobuf messages.
 
 mod answer;
-mod certificate_request;
-mod connection_settings;
 mod duplicate_uid;
 mod effects;
-mod failed;
 mod heartbeat;
+mod one_time;
 mod presence;
 mod receive;
-mod remote_config;
 mod reply;
 mod report;
 mod report_request;
-mod sent_offer;
 mod sequence;
 #[cfg(test)]
 mod tests;
 
 use std::time::{Duration, Instant};
 
-pub use crate::channel::{Channel, ConnectionId};
-pub use certificate_request::CERTIFICATE_REQUEST_LIMIT;
-pub use effects::{Changed, Effects, ReidentificationReason, Reidentified};
-pub use presence::{Liveness, SILENCE_LIMIT, SessionEnd};
-pub use receive::ProcessedMessage;
-pub use reply::{MessageRefusal, Outbound, assign_new_uid, refuse, server_capabilities};
-
 use self::{
-    answer::LastReply,
-    certificate_request::PendingRefusal,
-    connection_settings::SettingsOfferHistory,
     duplicate_uid::DuplicateCandidates,
-    presence::LivenessState,
-    report::ReportParts,
+    one_time::OneTimeQueue,
+    reply::LastReply,
     report_request::ReportRequest,
-    sent_offer::OfferHistory,
-    sequence::{GapLimiter, Sequence},
+    sequence::{GapLimiter, MessageKey},
 };
 use crate::{
     InstanceUid,
     messages::AgentCapabilities as Capability,
-    offers::{CertificateRequests, ConnectionSettingsHash},
-    reports::{AgentRecord, Attributes, ComponentsSummary, FailedOffer},
+    offers::{CertificateRequests, FailedOffer, OfferHash, OfferKind, OfferState, PerKind, history::OfferHistory},
+    reports::{AgentRecord, Attributes, ComponentsSummary},
     time::Now,
 };
+
+pub use self::{
+    effects::{Changed, Effects, ProcessedMessage, ReidentificationReason, Reidentified},
+    one_time::{CertificateAnswer, OneTimeMessage},
+    presence::{Presence, SILENCE_LIMIT, SessionEnd},
+    reply::{MessageRefusal, Outbound, assign_new_uid, refuse},
+};
+pub use crate::channel::{Channel, ConnectionId};
 
 /// The conversation with one agent.
 #[derive(Debug)]
 pub struct Session {
     uid: InstanceUid,
     record: AgentRecord,
-    /// The parts that the agent has reported to this process. Other parts may come from an earlier process.
-    reported: ReportParts,
-    sequence: Sequence,
+    last_message: Option<MessageKey>,
     gaps: GapLimiter,
     full_state_request: ReportRequest,
     components_request: ReportRequest,
-    remote_config: OfferHistory,
-    /// `None` for most agents, to save memory.
-    connection_settings: Option<Box<SettingsOfferHistory>>,
-    late_refusal: Option<Box<PendingRefusal>>,
-    liveness: LivenessState,
+    /// `None` for the kinds that the agent never got, to save memory.
+    offers: PerKind<Option<Box<OfferHistory>>>,
+    queue: Option<Box<OneTimeQueue>>,
+    presence: Option<Presence>,
     duplicate_candidates: DuplicateCandidates,
     /// The capabilities that the server has sent on this connection: those with or without support for certificate
     /// requests. `None`: the next message must contain them (AMB-05).
@@ -97,25 +87,20 @@ pub struct Session {
     heartbeat_interval: Option<Duration>,
 }
 
-/// The state in `Agent.status`, for an agent that has not yet reported in full to this process. The session uses each
+/// The state that an earlier process stored, for an agent that has not yet reported in full to this process. The session uses each
 /// part until the agent reports it.
 #[derive(Clone, Debug, Default)]
 pub struct RestoredState {
-    /// The configuration hash that the agent reported last. It avoids an offer of what the agent already has.
-    pub last_reported: Option<Vec<u8>>,
-    /// The configuration that failed. The server does not offer it again automatically.
-    pub failed: Option<FailedOffer>,
-    /// The hash of the connection settings that the agent reported last.
-    pub connection_settings_reported: Option<Vec<u8>>,
-    /// The result of [`Session::delivered_connection_settings`]. If the agent reports no status, this avoids an offer
-    /// of settings that the agent probably has.
-    pub connection_settings_offered: Option<ConnectionSettingsHash>,
-    /// The connection settings that failed. The server does not offer them again automatically.
-    pub failed_connection_settings: Option<FailedOffer>,
+    /// The hashes that the agent reported last. They avoid offers of what the agent already has.
+    pub reported: PerKind<Option<Box<[u8]>>>,
+    /// The offers that failed. The server does not repeat them automatically.
+    pub failed: PerKind<Option<Box<FailedOffer>>>,
+    /// The results of [`Session::delivered`]. They avoid offers of what the agent probably has.
+    pub delivered: PerKind<Option<OfferHash>>,
     /// The attributes of the agent.
     pub description: Option<Attributes>,
     /// The components whose count is known. The server does not request them again (CMPN-04).
-    pub available_components: Option<ComponentsSummary>,
+    pub available_components: Option<Box<ComponentsSummary>>,
 }
 
 impl Session {
@@ -125,15 +110,13 @@ impl Session {
         let mut session = Self {
             uid,
             record: AgentRecord::default(),
-            reported: ReportParts::default(),
-            sequence: Sequence::default(),
+            last_message: None,
             gaps: GapLimiter::default(),
             full_state_request: ReportRequest::default(),
             components_request: ReportRequest::default(),
-            remote_config: OfferHistory::default(),
-            connection_settings: None,
-            late_refusal: None,
-            liveness: LivenessState::Unheard,
+            offers: PerKind::default(),
+            queue: None,
+            presence: None,
             duplicate_candidates: DuplicateCandidates::default(),
             announced_requests: None,
             last_reply: LastReply::default(),
@@ -154,38 +137,22 @@ impl Session {
         self
     }
 
-    /// Adds state that was loaded later. The agent's own reports take precedence.
-    pub fn restore(&mut self, remembered: RestoredState) {
+    /// Adds state that was loaded later. What the session already knows takes precedence.
+    pub fn restore(&mut self, mut restored: RestoredState) {
         self.is_known = true;
-        if !self.reported.contains(ReportParts::DESCRIPTION) && remembered.description.is_some() {
-            self.record.description = remembered.description;
-        }
-        if self.record.available_components.is_none() {
-            self.record.available_components = remembered.available_components;
-        }
-        self.remember_config(remembered.last_reported, remembered.failed);
-        if let Some(hash) = remembered.connection_settings_offered {
-            self.connection_settings.get_or_insert_default().delivered.get_or_insert(hash);
-        }
-        self.remember_settings(remembered.connection_settings_reported, remembered.failed_connection_settings);
-    }
-
-    fn remember_config(&mut self, reported: Option<Vec<u8>>, remembered: Option<FailedOffer>) {
-        let has_reported = self.reported.contains(ReportParts::REMOTE_CONFIG_STATUS);
-        let report = self.record.remote_config.as_ref().filter(|_| has_reported);
-        self.record.failed_config = failed::merge_restored(self.record.failed_config.take(), remembered, report);
-        if let Some(hash) = reported.filter(|_| !has_reported) {
-            self.remote_config.restored_hash = Some(hash.into());
-        }
-    }
-
-    fn remember_settings(&mut self, reported: Option<Vec<u8>>, remembered: Option<FailedOffer>) {
-        let has_reported = self.reported.contains(ReportParts::CONNECTION_SETTINGS_STATUS);
-        let report = self.record.connection_settings.as_deref().filter(|_| has_reported);
-        let own = self.record.failed_connection_settings.take().map(|own| *own);
-        self.record.failed_connection_settings = failed::merge_restored(own, remembered, report).map(Box::new);
-        if let Some(hash) = reported.filter(|_| !has_reported) {
-            self.connection_settings.get_or_insert_default().history.restored_hash = Some(hash.into());
+        self.record.description = self.record.description.take().or(restored.description);
+        self.record.available_components = self.record.available_components.take().or(restored.available_components);
+        for kind in OfferKind::ALL {
+            let (status, history) = (&mut self.record.offers[kind], &mut self.offers[kind]);
+            if let Some(failed) = restored.failed[kind].take() {
+                status.restore_failure(failed);
+            }
+            if let Some(hash) = restored.reported[kind].take().filter(|_| status.report.is_none()) {
+                history.get_or_insert_default().restored_hash = Some(hash);
+            }
+            if let Some(hash) = restored.delivered[kind] {
+                history.get_or_insert_default().delivered.get_or_insert(hash);
+            }
         }
     }
 
@@ -201,41 +168,36 @@ impl Session {
         &self.record
     }
 
-    /// Returns whether the agent is connected.
+    /// Returns the agent's current or last presence. `None` if the agent has sent no message yet, or only a request for
+    /// a new instance UID.
     #[must_use]
-    pub fn liveness(&self) -> Liveness {
-        self.liveness.liveness()
+    pub fn presence(&self) -> Option<&Presence> {
+        self.presence.as_ref()
     }
 
-    /// Returns the channel that the agent uses or last used, and since when. A single message can begin and end such a
-    /// period.
+    /// Returns the channel of the agent if it is connected.
     #[must_use]
-    pub fn last_channel(&self) -> Option<(Channel, jiff::Timestamp)> {
-        self.liveness.connection_period()
+    pub fn channel(&self) -> Option<Channel> {
+        self.presence().filter(|presence| presence.end.is_none()).map(|presence| presence.channel)
     }
 
     /// Offers again what failed at this agent, because a user requested it. [`Self::push`] or the next reply contains
     /// the offer.
     pub fn reoffer(&mut self) {
-        if failed::has_failed(self.record.failed_config.as_ref(), self.record.remote_config.as_ref()) {
-            self.record.failed_config = None;
-            self.remote_config.reoffer();
-        }
-        let settings = self.record.connection_settings.as_deref();
-        if failed::has_failed(self.record.failed_connection_settings.as_deref(), settings) {
-            self.record.failed_connection_settings = None;
-            self.connection_settings.get_or_insert_default().history.reoffer();
+        for (status, history) in self.record.offers.0.iter_mut().zip(&mut self.offers.0) {
+            let reports_failure = status.report.as_ref().is_some_and(|report| report.state == OfferState::Failed);
+            if status.failed.take().is_some() || reports_failure {
+                history.get_or_insert_default().reoffer();
+            }
         }
     }
 
-    /// Returns the connection settings that an agent without status reports has probably applied: the server offered
-    /// them, and the agent then sent another message on the same channel, even if only to disconnect. The caller stores
-    /// the hash for the next process and the other replicas; [`Changed`] shows when it is new. Returns `None` for an
-    /// agent that reports the status.
+    /// Returns the offer that an agent without status reports has probably applied: the agent sent another message on
+    /// the same channel after it, even if only to disconnect. The caller stores the hash for the next process;
+    /// [`Changed`] shows when it is new. Returns `None` for an agent that reports the status.
     #[must_use]
-    pub fn delivered_connection_settings(&self) -> Option<ConnectionSettingsHash> {
-        let reports = self.record.capabilities.has(Capability::ReportsConnectionSettingsStatus);
-        self.delivered_settings().filter(|_| !reports)
+    pub fn delivered(&self, kind: OfferKind) -> Option<OfferHash> {
+        self.offers[kind].as_ref()?.delivered.filter(|_| !self.record.capabilities.has(kind.rules().reported_with))
     }
 
     /// Requests a full report, because the server needs something that the agent has reported and no record contains
@@ -253,20 +215,14 @@ impl Session {
     /// Returns whether the agent or a duplicate candidate uses this channel.
     #[must_use]
     pub fn uses_channel(&self, channel: Channel) -> bool {
-        self.liveness.channel() == Some(channel) || self.duplicate_candidates.use_channel(channel)
-    }
-
-    /// Returns when the agent polled, if it has polled only once. It may never come back.
-    #[must_use]
-    pub fn single_poll_at(&self) -> Option<Instant> {
-        self.liveness.only_poll()
+        self.channel() == Some(channel) || self.duplicate_candidates.use_channel(channel)
     }
 
     /// Returns whether the agent is disconnected and no other sender needs a new instance UID. The caller can then drop
     /// the session after it has written the record.
     #[must_use]
     pub fn is_removable(&self, now: Now) -> bool {
-        self.liveness.channel().is_none() && self.duplicate_candidates.are_expired(now.instant)
+        self.channel().is_none() && self.duplicate_candidates.are_expired(now.instant)
     }
 
     /// Returns when to call [`Self::expire`], unless something else happens before.
@@ -279,7 +235,7 @@ impl Session {
     pub fn expire(&mut self, now: Now) -> Effects {
         let mut effects = Effects::default();
         if self.duplicate_candidates.deadline().is_some_and(|at| at <= now.instant) {
-            effects.dead_socket = self.liveness.channel().and_then(Channel::socket);
+            effects.dead_socket = self.channel().and_then(Channel::socket);
             self.mark_disconnected(SessionEnd::SocketClosed, now, &mut effects);
         }
         if self.silent_at().is_some_and(|at| at <= now.instant) {
@@ -292,30 +248,31 @@ impl Session {
     /// an interval. Without one, an agent on a WebSocket has a limit only if it promises heartbeats and has already
     /// sent some (AMB-12, HB-05).
     fn silent_at(&self) -> Option<Instant> {
+        let presence = self.presence().filter(|presence| presence.end.is_none())?;
         let promises = self.record.capabilities.has(Capability::ReportsHeartbeat);
         let limit = match self.heartbeat_interval {
             // An agent continues to poll even if heartbeats are disabled.
-            None | Some(Duration::ZERO) if self.liveness.channel() == Some(Channel::Http) => Some(self.silence_limit),
+            None | Some(Duration::ZERO) if self.channel() == Some(Channel::Http) => Some(self.silence_limit),
             Some(Duration::ZERO) => None,
             Some(interval) => Some(interval.saturating_mul(3)),
-            None => {
-                self.liveness.longest_interval().filter(|_| promises).map(|pause| self.silence_limit.max(pause * 3))
-            }
+            None => presence.longest_interval().filter(|_| promises).map(|pause| self.silence_limit.max(pause * 3)),
         };
-        self.liveness.silent_at(limit?)
+        presence.last_seen.checked_add(limit?)
     }
 
     /// Prepares for an agent that has newer credentials and reconnects with them: the next sender with its instance UID
     /// is the agent.
     pub fn expect_reconnect(&mut self) {
-        self.liveness.expect_no_poll();
+        if let Some(presence) = self.presence.as_mut().filter(|presence| presence.is_on(Channel::Http)) {
+            presence.expected_within_seconds = 0;
+        }
     }
 
     /// Handles the answer to the ping in [`Effects::ping`]. The WebSocket is alive, so every other sender with the same
     /// instance UID is another agent and gets a new one (DUP-02, DUP-03, AMB-14).
     pub fn pong(&mut self, from: ConnectionId) -> Effects {
         let mut effects = Effects::default();
-        if self.liveness.channel() == Some(Channel::WebSocket(from)) {
+        if self.channel() == Some(Channel::WebSocket(from)) {
             self.reject_candidates(&mut effects);
         }
         effects
@@ -325,9 +282,7 @@ impl Session {
     pub fn disconnect(&mut self, now: Now) -> Effects {
         let mut effects = Effects::default();
         self.duplicate_candidates = DuplicateCandidates::default();
-        if self.liveness.channel().is_some() {
-            self.mark_disconnected(SessionEnd::SocketClosed, now, &mut effects);
-        }
+        self.mark_disconnected(SessionEnd::SocketClosed, now, &mut effects);
         effects
     }
 
@@ -337,7 +292,7 @@ impl Session {
         let mut effects = Effects::default();
         let channel = Channel::WebSocket(connection);
         self.duplicate_candidates.forget_channel(channel);
-        if self.liveness.channel() == Some(channel) {
+        if self.channel() == Some(channel) {
             self.mark_disconnected(SessionEnd::SocketClosed, now, &mut effects);
         }
         effects

@@ -23,35 +23,6 @@ const POLL_TOLERANCE: Duration = Duration::from_secs(3);
 /// After this many messages, the session expects the agent to keep its address and its interval.
 const SETTLED_AFTER_MESSAGES: u8 = 5;
 
-/// Whether the agent is connected.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Liveness {
-    /// The agent has sent no message yet, or only a request for a new instance UID.
-    NotSeen,
-    /// The agent is connected.
-    Connected {
-        /// The newest channel of the agent.
-        channel: Channel,
-        /// Since when the agent has used this channel.
-        since: Timestamp,
-    },
-    /// The agent has disconnected.
-    Disconnected {
-        /// When it disconnected.
-        since: Timestamp,
-        /// How it disconnected.
-        end: SessionEnd,
-    },
-}
-
-impl Liveness {
-    /// Returns the channel of a connected agent.
-    #[must_use]
-    pub fn channel(self) -> Option<Channel> {
-        if let Self::Connected { channel, .. } = self { Some(channel) } else { None }
-    }
-}
-
 /// How an agent disconnected.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum SessionEnd {
@@ -63,14 +34,6 @@ pub enum SessionEnd {
     Silent,
     /// The agent got a new instance UID and continues with it (A2S-03).
     Reidentified,
-}
-
-/// The internal state behind [`Liveness`].
-#[derive(Clone, Copy, Debug)]
-pub(super) enum LivenessState {
-    Unheard,
-    Connected { channel: Channel, since: Timestamp, last: Contact },
-    Disconnected { channel: Channel, since: Timestamp, at: Now, how: SessionEnd },
 }
 
 /// The remote address of a connection in a compact form, because every session stores one.
@@ -91,24 +54,35 @@ impl From<Option<SocketAddr>> for RemoteAddress {
     }
 }
 
-/// When and from where the agent sent its last message.
+/// The time in which an agent uses one channel. A single message can begin and end it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Contact {
-    at: Instant,
-    remote: RemoteAddress,
+pub struct Presence {
+    /// The channel that the agent uses or last used.
+    pub channel: Channel,
+    /// Since when the agent has used this channel.
+    pub since: Timestamp,
+    /// When and how the agent disconnected. `None` while it is connected.
+    pub end: Option<(Timestamp, SessionEnd)>,
+    /// When the agent sent its last message.
+    pub(super) last_seen: Instant,
+    /// From where the agent sent its last message.
+    pub(super) remote: RemoteAddress,
     /// The session expects the next message within this many seconds. This is the longest interval between two
     /// messages. It shrinks with each shorter interval, but not below the default interval.
-    expected_within_seconds: u32,
+    pub(super) expected_within_seconds: u32,
     /// Number of consecutive messages from this address.
     messages_from_address: u8,
     /// Number of all messages on this channel.
     messages: u8,
 }
 
-impl Contact {
-    fn new(remote: RemoteAddress, at: Instant) -> Self {
+impl Presence {
+    pub(super) fn new(channel: Channel, remote: RemoteAddress, now: Now) -> Self {
         Self {
-            at,
+            channel,
+            since: now.wall,
+            end: None,
+            last_seen: now.instant,
             remote,
             expected_within_seconds: expected_seconds(Duration::ZERO),
             messages_from_address: 1,
@@ -116,13 +90,19 @@ impl Contact {
         }
     }
 
-    fn record(&mut self, remote: RemoteAddress, now: Instant) {
+    /// Returns whether the agent is connected on this channel.
+    pub(super) fn is_on(&self, channel: Channel) -> bool {
+        self.channel == channel && self.end.is_none()
+    }
+
+    /// Records another message.
+    pub(super) fn record(&mut self, remote: RemoteAddress, now: Instant) {
         self.messages_from_address =
             if self.remote.address == remote.address { self.messages_from_address.saturating_add(1) } else { 1 };
-        let pause = expected_seconds(now.saturating_duration_since(self.at));
+        let pause = expected_seconds(now.saturating_duration_since(self.last_seen));
         self.expected_within_seconds = pause.max(self.expected_within_seconds - self.expected_within_seconds / 8);
         self.messages = self.messages.saturating_add(1);
-        (self.at, self.remote) = (now, remote);
+        (self.last_seen, self.remote) = (now, remote);
     }
 
     /// Returns whether the agent may use this address. It may use any address if it has changed its address recently.
@@ -130,119 +110,31 @@ impl Contact {
         self.messages_from_address < SETTLED_AFTER_MESSAGES || self.remote.address == remote.address
     }
 
-    /// Returns whether the agent's last message came through this TCP connection.
-    pub(super) fn used_connection(&self, remote: RemoteAddress) -> bool {
-        self.remote == remote
+    /// Returns the longest interval between two messages. `None` until the agent has sent a few messages.
+    pub(super) fn longest_interval(&self) -> Option<Duration> {
+        (self.messages >= SETTLED_AFTER_MESSAGES).then(|| Duration::from_secs(self.expected_within_seconds.into()))
+    }
+
+    /// Returns when the agent polled, if it has polled only once. It may never come back.
+    #[must_use]
+    pub fn single_poll_at(&self) -> Option<Instant> {
+        (self.is_on(Channel::Http) && self.messages == 1).then_some(self.last_seen)
+    }
+
+    /// Returns when the next poll must have arrived if the agent is still alive.
+    pub(super) fn next_poll_by(&self) -> Option<Instant> {
+        self.is_on(Channel::Http).then(|| self.last_seen + Duration::from_secs(self.expected_within_seconds.into()))
+    }
+
+    /// Returns whether the agent has just sent a disconnect message on this channel. A message that does not continue
+    /// the sequence then belongs to the ended session.
+    pub(super) fn has_just_disconnected(&self, from: Channel, now: Instant) -> bool {
+        let is_recent = now.saturating_duration_since(self.last_seen) < LATE_MESSAGE_WINDOW;
+        is_recent && self.channel == from && matches!(self.end, Some((_, SessionEnd::Goodbye)))
     }
 }
 
 /// Returns how many seconds to wait for an agent whose last two messages were this far apart.
 fn expected_seconds(pause: Duration) -> u32 {
     u32::try_from((pause.max(DEFAULT_INTERVAL) + POLL_TOLERANCE).as_secs()).unwrap_or(u32::MAX)
-}
-
-impl LivenessState {
-    pub(super) fn liveness(self) -> Liveness {
-        match self {
-            Self::Unheard => Liveness::NotSeen,
-            Self::Connected { channel, since, .. } => Liveness::Connected { channel, since },
-            Self::Disconnected { at, how, .. } => Liveness::Disconnected { since: at.wall, end: how },
-        }
-    }
-
-    /// Returns the channel and the last message of a connected agent.
-    fn connected(&self) -> Option<(Channel, &Contact)> {
-        if let Self::Connected { channel, last, .. } = self { Some((*channel, last)) } else { None }
-    }
-
-    /// Returns the channel of a connected agent.
-    pub(super) fn channel(&self) -> Option<Channel> {
-        self.connected().map(|(channel, _)| channel)
-    }
-
-    /// Returns the channel that the agent uses or last used, and since when.
-    pub(super) fn connection_period(self) -> Option<(Channel, Timestamp)> {
-        match self {
-            Self::Connected { channel, since, .. } | Self::Disconnected { channel, since, .. } => {
-                Some((channel, since))
-            }
-            Self::Unheard => None,
-        }
-    }
-
-    /// Records a message from the agent. Returns whether the agent did not use this channel before.
-    pub(super) fn record_message(&mut self, from: Channel, remote: RemoteAddress, now: Now) -> bool {
-        if let Self::Connected { channel, last, .. } = self
-            && *channel == from
-        {
-            last.record(remote, now.instant);
-            return false;
-        }
-        *self = Self::Connected { channel: from, since: now.wall, last: Contact::new(remote, now.instant) };
-        true
-    }
-
-    /// Records another message from the agent on the same channel and from the same address. Returns `false` and
-    /// changes nothing if the agent does not use this channel.
-    pub(super) fn record_heartbeat(&mut self, from: Channel, now: Instant) -> bool {
-        if let Self::Connected { channel, last, .. } = self
-            && *channel == from
-        {
-            last.record(last.remote, now);
-            return true;
-        }
-        false
-    }
-
-    /// Returns the remote address of the last message if the agent is connected.
-    pub(super) fn remote(&self) -> Option<RemoteAddress> {
-        self.connected().map(|(_, last)| last.remote)
-    }
-
-    /// Returns the last contact with an agent that polls.
-    pub(super) fn last_poll(&self) -> Option<&Contact> {
-        self.connected().filter(|(channel, _)| *channel == Channel::Http).map(|(_, last)| last)
-    }
-
-    /// Returns the longest interval between two messages. `None` until the agent has sent a few messages.
-    pub(super) fn longest_interval(&self) -> Option<Duration> {
-        let (_, last) = self.connected().filter(|(_, last)| last.messages >= SETTLED_AFTER_MESSAGES)?;
-        Some(Duration::from_secs(last.expected_within_seconds.into()))
-    }
-
-    /// Returns when the agent polled, if it has polled only once.
-    pub(super) fn only_poll(&self) -> Option<Instant> {
-        self.last_poll().filter(|last| last.messages == 1).map(|last| last.at)
-    }
-
-    /// Returns when the next poll must have arrived if the agent is still alive.
-    pub(super) fn next_poll_by(&self) -> Option<Instant> {
-        self.last_poll().map(|last| last.at + Duration::from_secs(last.expected_within_seconds.into()))
-    }
-
-    /// Expects no further poll, because the agent reconnects.
-    pub(super) fn expect_no_poll(&mut self) {
-        if let Self::Connected { channel: Channel::Http, last, .. } = self {
-            last.expected_within_seconds = 0;
-        }
-    }
-
-    /// Marks a connected agent as disconnected.
-    pub(super) fn disconnect(&mut self, how: SessionEnd, now: Now) {
-        if let Self::Connected { channel, since, .. } = *self {
-            *self = Self::Disconnected { channel, since, at: now, how };
-        }
-    }
-
-    /// Returns whether the agent has just sent a disconnect message on this channel. A message that does not continue
-    /// the sequence then belongs to the ended session.
-    pub(super) fn has_just_disconnected(self, from: Channel, now: Now) -> bool {
-        matches!(self, Self::Disconnected { channel, at, how: SessionEnd::Goodbye, .. }
-            if channel == from && now.instant.saturating_duration_since(at.instant) < LATE_MESSAGE_WINDOW)
-    }
-
-    /// Returns when a connected agent will have been silent for `limit`.
-    pub(super) fn silent_at(&self, limit: Duration) -> Option<Instant> {
-        self.connected().and_then(|(_, last)| last.at.checked_add(limit))
-    }
 }

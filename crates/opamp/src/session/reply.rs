@@ -11,26 +11,17 @@ use crate::{
         AgentIdentification, RetryInfo, ServerCapabilities, ServerErrorResponse, ServerErrorResponseType,
         ServerToAgent, server_error_response::Details,
     },
-    offers::CertificateRequests,
+    offers::{CertificateRequests, OfferKind, PerKind},
     violation::Violation,
 };
 
-/// The server capabilities for every agent (S2A-06, S2A-08, S2A-09).
-const SERVER_CAPABILITIES: u64 = ServerCapabilities::AcceptsStatus as u64
-    | ServerCapabilities::OffersRemoteConfig as u64
-    | ServerCapabilities::AcceptsEffectiveConfig as u64
-    | ServerCapabilities::OffersConnectionSettings as u64;
-
-/// Returns the server capabilities for one agent. Its fleet determines whether the server accepts certificate requests
-/// (CSR-12).
-#[must_use]
-pub const fn server_capabilities(certificate_requests: CertificateRequests) -> u64 {
-    match certificate_requests {
-        CertificateRequests::NotServed => SERVER_CAPABILITIES,
-        CertificateRequests::Served => {
-            SERVER_CAPABILITIES | ServerCapabilities::AcceptsConnectionSettingsRequest as u64
-        }
-    }
+/// Returns the server capabilities for one agent (S2A-06, S2A-08, S2A-09, CSR-12).
+pub(super) fn server_capabilities(requests: CertificateRequests) -> u64 {
+    let reports = [ServerCapabilities::AcceptsStatus, ServerCapabilities::AcceptsEffectiveConfig];
+    let offers = OfferKind::ALL.map(|kind| kind.rules().announced_with);
+    let is_served = requests == CertificateRequests::Served;
+    let requests = is_served.then_some(ServerCapabilities::AcceptsConnectionSettingsRequest);
+    reports.into_iter().chain(offers).chain(requests).fold(0, |all, capability| all | capability as u64)
 }
 
 /// An encoded `ServerToAgent`. One part is for this agent, the other is shared by all agents that get the same. It does
@@ -119,13 +110,20 @@ pub fn assign_new_uid(uid: InstanceUid, to: InstanceUid) -> Outbound {
     ServerMessageFields { capabilities, new_uid: Some(to), ..ServerMessageFields::default() }.encode(uid)
 }
 
+/// What the last reply contained. A retransmission of the message gets the same again (AMB-03, RTY-02).
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LastReply {
+    pub(super) flags: u64,
+    pub(super) capabilities: u64,
+    pub(super) has_offer: PerKind<bool>,
+    /// It answered a retransmission, so it may lack an offer that is due in the next reply.
+    pub(super) is_repeated: bool,
+}
+
 /// The content of a message besides the instance UID. The default is a plain acknowledgement (S2A-01).
 #[derive(Debug, Default)]
 pub(super) struct ServerMessageFields {
-    /// Shared by all agents that get the same configuration.
-    pub(super) remote_config: Option<Bytes>,
-    /// Usually for this agent only.
-    pub(super) connection_settings: Option<Bytes>,
+    pub(super) offers: PerKind<Option<Bytes>>,
     pub(super) flags: u64,
     pub(super) capabilities: u64,
     pub(super) new_uid: Option<InstanceUid>,
@@ -133,7 +131,7 @@ pub(super) struct ServerMessageFields {
 
 impl ServerMessageFields {
     pub(super) fn encode(self, uid: InstanceUid) -> Outbound {
-        let Self { remote_config, connection_settings, flags, capabilities, new_uid } = self;
+        let Self { offers, flags, capabilities, new_uid } = self;
         let message = ServerToAgent {
             instance_uid: Bytes::copy_from_slice(uid.as_bytes()),
             flags,
@@ -143,8 +141,10 @@ impl ServerMessageFields {
             ..ServerToAgent::default()
         };
         let mut head = message.encode_to_vec();
-        head.extend_from_slice(connection_settings.as_deref().unwrap_or_default());
-        Outbound { head: head.into(), tail: remote_config }
+        let mut offers = offers.0.into_iter().flatten();
+        let tail = offers.next();
+        offers.for_each(|offer| head.extend_from_slice(&offer));
+        Outbound { head: head.into(), tail }
     }
 }
 
@@ -198,10 +198,10 @@ mod tests {
 
     #[test]
     fn the_content_of_an_offer_is_never_shown() {
-        let said = ServerMessageFields {
-            remote_config: Some(Bytes::from_static(b"secret")),
+        let fields = ServerMessageFields {
+            offers: PerKind::default().with(OfferKind::RemoteConfig, Some(Bytes::from_static(b"secret"))),
             ..ServerMessageFields::default()
         };
-        assert_eq!(format!("{:?}", said.encode(uid())), "Outbound { size: 24, .. }");
+        assert_eq!(format!("{:?}", fields.encode(uid())), "Outbound { size: 24, .. }");
     }
 }

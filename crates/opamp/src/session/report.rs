@@ -1,227 +1,141 @@
-//! Applies the parts of a message to the record. Each part replaces the previous one completely (CMP-03).
+//! Applies the parts of a message to the record, and requests missing parts. Each part replaces the previous one
+//! completely (CMP-03).
 
-use jiff::Timestamp;
 use sha2::{Digest as _, Sha256};
 
-use super::{effects::Changed, failed};
+use super::{
+    Session,
+    effects::{Changed, Effects},
+    sequence::SequenceOrder,
+};
 use crate::{
     capabilities::CapabilitySet,
-    messages::{
-        AgentCapabilities as Capability, AgentDescription, AgentToServer, AvailableComponents, ComponentHealth,
-        ConnectionSettingsStatus, CustomCapabilities, EffectiveConfig, RemoteConfigStatus,
-    },
-    reports::{self, AgentRecord, ComponentsSummary, EffectiveConfigText, FailedOffer, OfferReport, OfferState},
-    text::{ERROR_LIMIT, shorten},
+    messages::{AgentCapabilities as Capability, AgentToServer, AvailableComponents},
+    offers::{OfferKind, history::OfferDelivery, status::HASH_LIMIT},
+    reports::{self, ComponentsSummary, EffectiveConfigText},
+    text::shorten,
+    time::Now,
 };
 
-/// Maximum length of a stored hash in bytes.
-const HASH_LIMIT: usize = 64;
 /// Maximum number of stored custom capabilities, and maximum length of each one in bytes.
 const CUSTOM_LIMIT: usize = 32;
 const CUSTOM_LENGTH_LIMIT: usize = 128;
 
-/// A set of the parts that the server can request with `ReportFullState`.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(super) struct ReportParts(u8);
-
-impl ReportParts {
-    pub(super) const DESCRIPTION: Self = Self(1);
-    const HEALTH: Self = Self(2);
-    const EFFECTIVE_CONFIG: Self = Self(4);
-    pub(super) const REMOTE_CONFIG_STATUS: Self = Self(8);
-    /// Never promised: an agent that was never offered connection settings has no status to report.
-    pub(super) const CONNECTION_SETTINGS_STATUS: Self = Self(16);
-
-    /// Returns the parts of a message.
-    pub(super) fn of(message: &AgentToServer) -> Self {
-        Self::union([
-            (message.agent_description.is_some(), Self::DESCRIPTION),
-            (message.health.is_some(), Self::HEALTH),
-            (message.effective_config.is_some(), Self::EFFECTIVE_CONFIG),
-            (message.remote_config_status.is_some(), Self::REMOTE_CONFIG_STATUS),
-            (message.connection_settings_status.is_some(), Self::CONNECTION_SETTINGS_STATUS),
-        ])
-    }
-
-    /// Returns the parts that a complete report contains if the agent has these capabilities (AMB-01). Package statuses
-    /// are not included: this server does not accept them, so an agent must not send them (INT-03).
-    pub(super) fn promised_by(capabilities: CapabilitySet) -> Self {
-        Self::union([
-            (true, Self::DESCRIPTION),
-            (capabilities.has(Capability::ReportsHealth), Self::HEALTH),
-            (capabilities.has(Capability::ReportsEffectiveConfig), Self::EFFECTIVE_CONFIG),
-            (capabilities.has(Capability::ReportsRemoteConfig), Self::REMOTE_CONFIG_STATUS),
-        ])
-    }
-
-    pub(super) fn contains(self, all: Self) -> bool {
-        self.0 & all.0 == all.0
-    }
-
-    pub(super) fn add(&mut self, more: Self) {
-        self.0 |= more.0;
-    }
-
-    /// Returns the union of all parts whose flag is `true`.
-    fn union<const N: usize>(parts: [(bool, Self); N]) -> Self {
-        let mut union = Self::default();
-        parts.into_iter().filter(|(is_there, _)| *is_there).for_each(|(_, part)| union.add(part));
-        union
-    }
-}
-
-/// The result of a report.
-#[derive(Debug, Default)]
-pub(super) struct AppliedReport {
-    pub(super) changed: Changed,
-    pub(super) effective_config: Option<EffectiveConfigText>,
-    pub(super) has_new_capabilities: bool,
-    pub(super) has_new_attributes: bool,
-    /// The agent can run other components than before.
-    pub(super) has_new_components: bool,
-}
-
-/// Applies a message to the record. Absent parts stay unchanged (CMP-01).
-pub(super) fn apply(record: &mut AgentRecord, message: AgentToServer, now: Timestamp) -> AppliedReport {
-    let mut applied = AppliedReport::default();
-    let AgentToServer {
-        instance_uid: _,
-        sequence_num: _,
-        agent_description,
-        capabilities,
-        health,
-        effective_config,
-        remote_config_status,
-        package_statuses: _,
-        agent_disconnect: _,
-        flags: _,
-        connection_settings_request: _,
-        custom_capabilities,
-        custom_message: _,
-        available_components,
-        connection_settings_status,
-    } = message;
-    if let Some(description) = agent_description {
-        applied.description(record, &description);
-    }
-    applied.capabilities(record, capabilities);
-    if let Some(health) = health {
-        applied.health(record, &health);
-    }
-    if let Some(config) = effective_config {
-        applied.effective_config(record, config);
-    }
-    if let Some(status) = remote_config_status {
-        applied.remote_config(record, &status, now);
-    }
-    if let Some(status) = connection_settings_status {
-        applied.connection_settings(record, &status, now);
-    }
-    if let Some(custom) = custom_capabilities {
-        applied.set(&mut record.custom_capabilities, custom_names(&custom), Changed::Details);
-    }
-    if let Some(components) = available_components {
-        applied.components(record, &components);
-    }
-    applied
-}
-
-impl AppliedReport {
-    /// Sets a field of the record. Returns whether the value is new.
-    fn set<T: PartialEq>(&mut self, field: &mut T, value: T, changed: Changed) -> bool {
-        let is_new = *field != value;
-        if is_new {
-            *field = value;
-            self.changed = self.changed.max(changed);
+impl Session {
+    /// Applies a message to the record. Absent parts stay unchanged (CMP-01). Returns whether the attributes have changed.
+    pub(super) fn apply_report(
+        &mut self,
+        mut message: AgentToServer,
+        order: SequenceOrder,
+        now: Now,
+        effects: &mut Effects,
+    ) -> bool {
+        // Zero means that the agent omitted its capabilities (AMB-08).
+        let capabilities = CapabilitySet::from_bits(message.capabilities);
+        if message.capabilities != 0 && set(&mut self.record.capabilities, capabilities, Changed::Details, effects) {
+            self.announced_requests = None;
         }
-        is_new
+        self.apply_offer_statuses(&mut message, now, effects);
+        self.update_full_state_request(&mut message, order, now);
+        self.apply_components(message.available_components.as_ref(), effects);
+        let record = &mut self.record;
+        if let Some(health) = &message.health {
+            let changed = match (record.health.as_ref().is_none_or(|previous| previous.healthy), health.healthy) {
+                (true, false) => Changed::Failure,
+                (false, true) => Changed::Connection,
+                (true, true) | (false, false) => Changed::Details,
+            };
+            set(&mut record.health, Some(reports::health(health)), changed, effects);
+        }
+        if let Some(config) = message.effective_config {
+            let text = EffectiveConfigText { files: config.config_map.unwrap_or_default().config_map };
+            set(&mut record.effective_config, Some(reports::summarise(&text).into()), Changed::Configuration, effects);
+            effects.effective_config = Some(text);
+        }
+        if let Some(custom) = &message.custom_capabilities {
+            let names = custom.capabilities.iter().take(CUSTOM_LIMIT).map(|name| shorten(name, CUSTOM_LENGTH_LIMIT));
+            set(&mut record.custom_capabilities, names.collect(), Changed::Details, effects);
+        }
+        let attributes = message.agent_description.as_ref().map(reports::attributes);
+        attributes.is_some() && set(&mut record.description, attributes, Changed::Details, effects)
     }
 
-    fn description(&mut self, record: &mut AgentRecord, description: &AgentDescription) {
-        let attributes = Some(reports::attributes(description));
-        self.has_new_attributes = self.set(&mut record.description, attributes, Changed::Details);
-    }
-
-    /// Updates the capabilities. Zero is not a valid value: it means that the agent omitted them (AMB-08).
-    fn capabilities(&mut self, record: &mut AgentRecord, capabilities: u64) {
-        if capabilities != 0 {
-            let capabilities = CapabilitySet::from_bits(capabilities);
-            self.has_new_capabilities = self.set(&mut record.capabilities, capabilities, Changed::Details);
+    fn apply_offer_statuses(&mut self, message: &mut AgentToServer, now: Now, effects: &mut Effects) {
+        for kind in OfferKind::ALL {
+            let Some(reported) = (kind.rules().status)(message) else { continue };
+            let status = &mut self.record.offers[kind];
+            let next = status.updated(reported, now.wall);
+            let has_failed = next.failed.is_some() && next.failed != status.failed;
+            set(status, next, if has_failed { Changed::Failure } else { Changed::Configuration }, effects);
+            if let (Some(history), Some(report)) = (&mut self.offers[kind], &status.report) {
+                history.reported(report);
+            }
         }
     }
 
-    fn health(&mut self, record: &mut AgentRecord, health: &ComponentHealth) {
-        let was_unhealthy = record.health.as_ref().is_some_and(|health| !health.healthy);
-        let changed = match (was_unhealthy, health.healthy) {
-            (false, false) => Changed::Failure,
-            (true, true) => Changed::Connection,
-            (false, true) | (true, false) => Changed::Details,
-        };
-        self.set(&mut record.health, Some(reports::health(health)), changed);
+    /// Opens or closes the request for a full report (CMP-05, CMP-09, CMP-11). A complete report closes it. Every gap
+    /// opens a new one, even if the message looks complete (AMB-01). After too many gaps in a short time, the request
+    /// is delayed.
+    fn update_full_state_request(&mut self, message: &mut AgentToServer, order: SequenceOrder, now: Now) {
+        let is_complete = is_complete(message, self.record.capabilities);
+        if is_complete {
+            self.full_state_request.close();
+        }
+        // No capability promises such a status, but the agent has reported it to an earlier process.
+        let lacks_status = OfferKind::ALL.into_iter().any(|kind| {
+            kind.rules().delivery == OfferDelivery::Once
+                && self.offers[kind].as_ref().is_some_and(|history| history.restored_hash.is_some())
+        });
+        match order {
+            SequenceOrder::GapForward | SequenceOrder::GapBack => match self.gaps.record(now.instant) {
+                None => self.full_state_request.renew(),
+                Some(until) => self.full_state_request.defer(until),
+            },
+            SequenceOrder::First if !is_complete || lacks_status => self.full_state_request.open(),
+            SequenceOrder::First | SequenceOrder::Next | SequenceOrder::Retransmission => {}
+        }
     }
 
-    fn effective_config(&mut self, record: &mut AgentRecord, config: EffectiveConfig) {
-        let text = EffectiveConfigText { files: config.config_map.unwrap_or_default().config_map };
-        let summary = reports::summarise(&text);
-        self.set(&mut record.effective_config, Some(summary), Changed::Configuration);
-        self.effective_config = Some(text);
-    }
-
-    fn remote_config(&mut self, record: &mut AgentRecord, status: &RemoteConfigStatus, now: Timestamp) {
-        let RemoteConfigStatus { last_remote_config_hash: hash, status, error_message } = status;
-        let report = offer_report(record.remote_config.as_ref(), hash, *status, error_message, now);
-        let failed = failed::update(&report, record.failed_config.clone(), now);
-        self.set(&mut record.failed_config, failed.clone(), changed_by(failed.as_ref()));
-        self.set(&mut record.remote_config, Some(report), Changed::Configuration);
-    }
-
-    fn connection_settings(&mut self, record: &mut AgentRecord, status: &ConnectionSettingsStatus, now: Timestamp) {
-        let ConnectionSettingsStatus { last_connection_settings_hash: hash, status, error_message } = status;
-        let report = offer_report(record.connection_settings.as_deref(), hash, *status, error_message, now);
-        let failed = failed::update(&report, record.failed_connection_settings.as_deref().cloned(), now);
-        let changed = changed_by(failed.as_ref());
-        self.set(&mut record.failed_connection_settings, failed.map(Box::new), changed);
-        self.set(&mut record.connection_settings, Some(Box::new(report)), Changed::Configuration);
-    }
-
-    /// Updates the components. A report with only a hash keeps the count if the hash is unchanged, and drops it
-    /// otherwise (CMPN-02, CMPN-05).
-    fn components(&mut self, record: &mut AgentRecord, reported: &AvailableComponents) {
-        let hash = components_hash(&reported.hash);
-        let previous = record.available_components.as_ref().filter(|previous| previous.hash == hash);
-        let count = if reported.components.is_empty() {
-            previous.and_then(|previous| previous.count)
+    /// Updates the components. A report with only a hash keeps the count if the hash is unchanged (CMPN-02, CMPN-05).
+    /// Requests the components if the server knows only their hash and the agent can report them (CMPN-03, CMPN-06).
+    fn apply_components(&mut self, reported: Option<&AvailableComponents>, effects: &mut Effects) {
+        let summary = &mut self.record.available_components;
+        if let Some(AvailableComponents { hash, components }) = reported {
+            // Two truncated hashes could be equal (CMPN-01).
+            let hash = if hash.len() <= HASH_LIMIT { hash.to_vec() } else { Sha256::digest(hash).to_vec() };
+            let count = (!components.is_empty()).then(|| reports::count_components(components));
+            if count.is_some() || !hash.is_empty() && summary.as_ref().is_none_or(|previous| previous.hash != hash) {
+                set(summary, Some(Box::new(ComponentsSummary { hash, count })), Changed::Details, effects);
+                self.components_request.renew();
+            }
+        }
+        let is_missing = summary.as_ref().is_some_and(|summary| !summary.hash.is_empty() && summary.count.is_none());
+        if is_missing && self.record.capabilities.has(Capability::ReportsAvailableComponents) {
+            self.components_request.open();
         } else {
-            Some(reports::count_components(&reported.components))
-        };
-        if hash.is_empty() && count.is_none() {
-            return;
+            self.components_request.close();
         }
-        self.has_new_components = previous.is_none();
-        self.set(&mut record.available_components, Some(ComponentsSummary { hash, count }), Changed::Details);
     }
 }
 
-/// Returns the agent's report about an offer. `since` does not change while hash and state stay the same.
-fn offer_report(previous: Option<&OfferReport>, hash: &[u8], status: i32, error: &str, now: Timestamp) -> OfferReport {
-    let hash = hash.iter().copied().take(HASH_LIMIT).collect();
-    let state = OfferState::from_wire(status);
-    let same = previous.filter(|previous| (&previous.hash, previous.state) == (&hash, state));
-    let since = same.map_or(now, |previous| previous.since);
-    OfferReport { hash, state, error: shorten(error, ERROR_LIMIT), since }
+/// Returns whether a message contains all parts that these capabilities promise (AMB-01).
+fn is_complete(message: &mut AgentToServer, capabilities: CapabilitySet) -> bool {
+    let has_statuses = OfferKind::ALL.map(OfferKind::rules).into_iter().all(|rules| {
+        let is_promised = rules.delivery == OfferDelivery::EachSession && capabilities.has(rules.reported_with);
+        !is_promised || (rules.status)(message).is_some()
+    });
+    has_statuses
+        && message.agent_description.is_some()
+        && (message.health.is_some() || !capabilities.has(Capability::ReportsHealth))
+        && (message.effective_config.is_some() || !capabilities.has(Capability::ReportsEffectiveConfig))
 }
 
-/// Returns the kind of change if `failed` is the new failed offer.
-fn changed_by(failed: Option<&FailedOffer>) -> Changed {
-    if failed.is_some() { Changed::Failure } else { Changed::Configuration }
-}
-
-/// Returns the hash to store. A long hash is replaced with its SHA-256: two truncated hashes could be equal (CMPN-01).
-fn components_hash(hash: &[u8]) -> Vec<u8> {
-    if hash.len() <= HASH_LIMIT { hash.to_vec() } else { Sha256::digest(hash).to_vec() }
-}
-
-fn custom_names(custom: &CustomCapabilities) -> Vec<String> {
-    let names = custom.capabilities.iter().take(CUSTOM_LIMIT);
-    names.map(|name| shorten(name, CUSTOM_LENGTH_LIMIT)).collect()
+/// Sets a field of the record. Returns whether the value is new.
+fn set<T: PartialEq>(field: &mut T, value: T, changed: Changed, effects: &mut Effects) -> bool {
+    let is_new = *field != value;
+    if is_new {
+        *field = value;
+        effects.mark(changed);
+    }
+    is_new
 }

@@ -98,7 +98,7 @@ mod tests {
             assert!(request.take_due(now), "after {delay} s");
         }
         request.close();
-        assert!(!request.take_due(now + MAX_RETRY_DELAY), "it has come");
+        assert!(!request.take_due(now + MAX_RETRY_DELAY), "the report has arrived");
     }
 
     #[test]

@@ -43,26 +43,15 @@ pub(super) enum SequenceOrder {
     GapBack,
 }
 
-/// Keeps the last accepted message.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Sequence {
-    last: Option<MessageKey>,
-}
-
-impl Sequence {
-    /// Returns the last accepted message.
-    pub(super) fn last(self) -> Option<MessageKey> {
-        self.last
-    }
-
-    /// Accepts a message. Its number becomes the new baseline, whatever it is (CMP-09).
-    pub(super) fn advance(&mut self, next: MessageKey) -> SequenceOrder {
-        match self.last.replace(next) {
-            None => SequenceOrder::First,
-            Some(last) if next == last => SequenceOrder::Retransmission,
-            Some(last) if next.follows(last) => SequenceOrder::Next,
-            Some(last) if next.number > last.number => SequenceOrder::GapForward,
-            Some(_) => SequenceOrder::GapBack,
+impl SequenceOrder {
+    /// Accepts a message as the new `last` one, whatever its number is (CMP-09), and returns its position.
+    pub(super) fn advance(last: &mut Option<MessageKey>, next: MessageKey) -> Self {
+        match last.replace(next) {
+            None => Self::First,
+            Some(last) if next == last => Self::Retransmission,
+            Some(last) if next.follows(last) => Self::Next,
+            Some(last) if next.number > last.number => Self::GapForward,
+            Some(_) => Self::GapBack,
         }
     }
 }
@@ -93,9 +82,13 @@ mod tests {
     fn sequence_starts_at_any_number_and_wraps_to_zero() {
         // CMP-04, AMB-04
         for (begin, next) in [(0, 1), (1, 2), (57, 58), (u64::MAX, 0)] {
-            let mut sequence = Sequence::default();
-            assert_eq!(sequence.advance(message(begin, "a")), SequenceOrder::First);
-            assert_eq!(sequence.advance(message(next, "b")), SequenceOrder::Next, "{next} after {begin}");
+            let mut last = None;
+            assert_eq!(SequenceOrder::advance(&mut last, message(begin, "a")), SequenceOrder::First);
+            assert_eq!(
+                SequenceOrder::advance(&mut last, message(next, "b")),
+                SequenceOrder::Next,
+                "{next} after {begin}"
+            );
         }
     }
 
@@ -109,10 +102,14 @@ mod tests {
             ("same number, other content", 5, "b", SequenceOrder::GapBack),
             ("same number, same content", 5, "a", SequenceOrder::Retransmission),
         ] {
-            let mut sequence = Sequence::default();
-            let _ = sequence.advance(message(5, "a"));
-            assert_eq!(sequence.advance(message(number, content)), step, "{case}");
-            assert_eq!(sequence.advance(message(number + 1, "c")), SequenceOrder::Next, "after {case}");
+            let mut last = None;
+            let _ = SequenceOrder::advance(&mut last, message(5, "a"));
+            assert_eq!(SequenceOrder::advance(&mut last, message(number, content)), step, "{case}");
+            assert_eq!(
+                SequenceOrder::advance(&mut last, message(number + 1, "c")),
+                SequenceOrder::Next,
+                "after {case}"
+            );
         }
     }
 

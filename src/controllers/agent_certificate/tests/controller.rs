@@ -83,7 +83,13 @@ impl Bench {
 
     pub(super) fn offered(&self, number: u8) -> Option<(Arc<AgentCertificate>, Arc<IssuedCertificateBundle>)> {
         let trust = self.trust.snapshot();
-        self.certificates.certificate_to_offer(&uid(number), "telemetry", "edge", &trust, Timestamp::now())
+        crate::certificates::certificate_cache::certificate_to_offer(
+            &self.certificates.of_agent(&uid(number)),
+            "telemetry",
+            "edge",
+            &trust,
+            Timestamp::now(),
+        )
     }
 
     /// Writes these Agents, and replaces the fleets.

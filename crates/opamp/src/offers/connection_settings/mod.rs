@@ -15,13 +15,28 @@ use std::{fmt, time::Duration};
 use bytes::Bytes;
 use prost::Message;
 
+use super::{
+    encoded::{EncodedOffer, OfferHash},
+    history::{OfferDelivery, OfferRules},
+};
 use crate::{
     capabilities::CapabilitySet,
     channel::Channel,
     messages::{
-        self, AgentCapabilities as Capability, ConnectionSettingsOffers, OpAmpConnectionSettings, ServerToAgent,
+        self, AgentCapabilities as Capability, ConnectionSettingsOffers, OpAmpConnectionSettings, ServerCapabilities,
+        ServerToAgent,
     },
-    offers::{ConnectionSettingsHash, ConnectionSettingsOffer},
+};
+
+pub(super) const RULES: OfferRules = OfferRules {
+    announced_with: ServerCapabilities::OffersConnectionSettings,
+    accepted_with: &[Capability::AcceptsOpAmpConnectionSettings],
+    reported_with: Capability::ReportsConnectionSettingsStatus,
+    delivery: OfferDelivery::Once,
+    status: |message| {
+        let status = message.connection_settings_status.as_mut()?;
+        Some((&status.last_connection_settings_hash, status.status, &mut status.error_message))
+    },
 };
 
 /// The interval that the specification recommends. 0 on the wire would disable heartbeats (HB-02, AMB-10).
@@ -190,7 +205,7 @@ pub enum IncompleteSettings {
 impl OpampSettings {
     /// Creates the offer for one agent. The same values for the same kind of agent produce the same bytes and hash in
     /// every replica and version.
-    pub fn offer(&self, recipient: Recipient) -> Result<ConnectionSettingsOffer, IncompleteSettings> {
+    pub fn offer(&self, recipient: Recipient) -> Result<EncodedOffer, IncompleteSettings> {
         self.check()?;
         let tls = self.tls.clone().or_else(|| self.uses_tls().then(OpampTlsSettings::with_system_authorities));
         let heartbeat_seconds = self.heartbeat_seconds_for(recipient);
@@ -203,11 +218,11 @@ impl OpampSettings {
             proxy: self.proxy.as_ref().map(Proxy::encode),
         };
         let mut settings = ConnectionSettingsOffers { opamp: Some(opamp), ..ConnectionSettingsOffers::default() };
-        let hash = ConnectionSettingsHash::of(&settings.encode_to_vec());
+        let hash = OfferHash::of(&settings.encode_to_vec());
         settings.hash = Bytes::copy_from_slice(hash.as_bytes());
         let message = ServerToAgent { connection_settings: Some(settings), ..ServerToAgent::default() };
-        let heartbeat = Duration::from_secs(heartbeat_seconds);
-        Ok(ConnectionSettingsOffer { hash, encoded: message.encode_to_vec().into(), heartbeat })
+        let heartbeat = Some(Duration::from_secs(heartbeat_seconds));
+        Ok(EncodedOffer { hash, encoded: message.encode_to_vec().into(), heartbeat })
     }
 
     fn check(&self) -> Result<(), IncompleteSettings> {
@@ -245,8 +260,9 @@ impl OpampSettings {
         tls: Option<&OpampTlsSettings>,
     ) -> Option<messages::TlsCertificate> {
         let certificate = self.certificate.as_ref().map(Certificate::encode);
-        let is_talkative = recipient.capabilities.has(Capability::ReportsConnectionSettingsStatus);
-        let verified = tls.filter(|tls| self.uses_tls() && tls.verification == Verification::Required && !is_talkative);
+        let reports_status = recipient.capabilities.has(Capability::ReportsConnectionSettingsStatus);
+        let verified =
+            tls.filter(|tls| self.uses_tls() && tls.verification == Verification::Required && !reports_status);
         let Some(OpampTlsSettings { authorities, .. }) = verified else { return certificate };
         let ca_cert = Bytes::copy_from_slice(authorities.as_bytes());
         Some(messages::TlsCertificate { ca_cert, ..certificate.unwrap_or_default() })

@@ -40,7 +40,7 @@ fn settings() -> OpampSettings {
 }
 
 /// Decodes an offer, as an agent does.
-fn read(offer: &ConnectionSettingsOffer) -> ConnectionSettingsOffers {
+fn read(offer: &EncodedOffer) -> ConnectionSettingsOffers {
     let message = ServerToAgent::decode(offer.encoded.clone()).unwrap();
     let settings = message.connection_settings.clone().unwrap();
     let alone = ServerToAgent { connection_settings: Some(settings.clone()), ..ServerToAgent::default() };
@@ -113,7 +113,7 @@ fn offered_tls_settings_verify_the_server_unless_configured_otherwise() {
     let named = settings().tls.unwrap();
     let skipped = OpampTlsSettings { verification: Verification::Skipped, ..named.clone() };
     for (case, endpoint, tls, expected, ca_for_supervisors) in [
-        ("nothing is said", "wss://h", None, Some(system.clone()), Some("")),
+        ("nothing is sent", "wss://h", None, Some(system.clone()), Some("")),
         ("the same over HTTP", "https://h", None, Some(system), Some("")),
         ("a CA is named", "wss://h", Some(named.clone()), Some(named.encode()), Some("server's authority in PEM")),
         ("a person wants it so", "wss://h", Some(skipped.clone()), Some(skipped.encode()), None),
@@ -213,7 +213,7 @@ fn connection_settings_hash_is_sha256_of_settings_without_the_hash() {
     };
     let offer = minimal.offer(WEBSOCKET).unwrap();
     let settings = [&[0x12, 10, 0x0a, 6][..], b"ws://h", &[0x20, 30]].concat();
-    assert_eq!(offer.hash, ConnectionSettingsHash::of(&settings));
+    assert_eq!(offer.hash, OfferHash::of(&settings));
     let encoded = [&[0x22, 46, 0x0a, 32][..], offer.hash.as_bytes(), &settings].concat();
     assert_eq!(offer.encoded, encoded);
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
-use crate::reports::{self, OfferState};
+use crate::{offers::OfferState, reports};
 
 /// The agent. Each message contains what has changed since the previous one, even if that one was lost.
 struct Agent {
@@ -52,7 +52,7 @@ enum Transport {
 
 /// Whether the server notices that the previous WebSocket has closed.
 #[derive(Clone, Copy, Debug)]
-enum FormerEnd {
+enum PreviousSessionEnd {
     Seen,
     HalfOpen,
 }
@@ -151,7 +151,7 @@ impl Agent {
 
 /// What happens to a message and its reply.
 #[derive(Clone, Copy, Debug)]
-enum Fate {
+enum DeliveryResult {
     Delivered,
     Lost,
     ReplyLost,
@@ -163,16 +163,16 @@ enum Fate {
 enum Event {
     Rename(u8),
     Break(u8),
-    Speak(Fate),
+    Speak(DeliveryResult),
     /// The agent repeats its last message, as HTTP clients do if they get no reply.
-    SpeakAgain(Fate),
+    SpeakAgain(DeliveryResult),
     /// A delayed message arrives.
     Arrive(usize),
     GoBack,
     /// The agent changes its channel. The server may not notice that the old WebSocket has closed.
-    Reconnect(Transport, FormerEnd),
+    Reconnect(Transport, PreviousSessionEnd),
     Restart(Transport),
-    SayGoodbye(Fate),
+    SayGoodbye(DeliveryResult),
     Offer(u8),
     OfferSettings(u8),
     Push,
@@ -180,13 +180,13 @@ enum Event {
     ServerRestart,
 }
 
-fn fate() -> impl Strategy<Value = Fate> {
+fn delivery() -> impl Strategy<Value = DeliveryResult> {
     prop_oneof![
-        4 => Just(Fate::Delivered),
-        1 => Just(Fate::Lost),
-        1 => Just(Fate::ReplyLost),
-        1 => Just(Fate::Twice),
-        1 => Just(Fate::Delayed),
+        4 => Just(DeliveryResult::Delivered),
+        1 => Just(DeliveryResult::Lost),
+        1 => Just(DeliveryResult::ReplyLost),
+        1 => Just(DeliveryResult::Twice),
+        1 => Just(DeliveryResult::Delayed),
     ]
 }
 
@@ -194,21 +194,21 @@ fn transport() -> impl Strategy<Value = Transport> {
     prop_oneof![Just(Transport::Socket), Just(Transport::Http)]
 }
 
-fn former_end() -> impl Strategy<Value = FormerEnd> {
-    prop_oneof![Just(FormerEnd::Seen), Just(FormerEnd::HalfOpen)]
+fn previous_end() -> impl Strategy<Value = PreviousSessionEnd> {
+    prop_oneof![Just(PreviousSessionEnd::Seen), Just(PreviousSessionEnd::HalfOpen)]
 }
 
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         2 => any::<u8>().prop_map(Event::Rename),
         2 => (0..3_u8).prop_map(Event::Break),
-        10 => fate().prop_map(Event::Speak),
-        2 => fate().prop_map(Event::SpeakAgain),
+        10 => delivery().prop_map(Event::Speak),
+        2 => delivery().prop_map(Event::SpeakAgain),
         3 => any::<usize>().prop_map(Event::Arrive),
         1 => Just(Event::GoBack),
-        2 => (transport(), former_end()).prop_map(|(transport, end)| Event::Reconnect(transport, end)),
+        2 => (transport(), previous_end()).prop_map(|(transport, end)| Event::Reconnect(transport, end)),
         1 => transport().prop_map(Event::Restart),
-        1 => fate().prop_map(Event::SayGoodbye),
+        1 => delivery().prop_map(Event::SayGoodbye),
         2 => (0..4_u8).prop_map(Event::Offer),
         2 => (0..4_u8).prop_map(Event::OfferSettings),
         1 => Just(Event::Push),
@@ -223,7 +223,7 @@ const FIRST_NUMBER: u64 = 1_000_000;
 
 struct World {
     restarts: u64,
-    stage: SessionHarness,
+    harness: SessionHarness,
     agent: Agent,
     delayed: Vec<(Channel, Bytes)>,
     sockets: u64,
@@ -235,11 +235,11 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let mut stage = SessionHarness::new();
-        stage.offer = Offer { connection_settings: Some(settings("good-0")), ..offering("good-0") };
+        let mut harness = SessionHarness::new();
+        harness.offer = Offer { connection_settings: Some(settings("good-0")), ..offering("good-0") };
         Self {
             restarts: 0,
-            stage,
+            harness,
             agent: Agent::new(socket(1)),
             delayed: Vec::new(),
             sockets: 1,
@@ -259,46 +259,46 @@ impl World {
                 self.agent.fault = fault;
                 self.agent.owed.insert(Part::Fault);
             }
-            Event::Speak(fate) => {
+            Event::Speak(delivery) => {
                 let bytes = self.agent.speak();
-                self.send(bytes, fate);
+                self.send(bytes, delivery);
             }
-            Event::SpeakAgain(fate) => {
+            Event::SpeakAgain(delivery) => {
                 if let Some(bytes) = self.agent.last_sent.clone() {
-                    self.send(bytes, fate);
+                    self.send(bytes, delivery);
                 }
             }
             Event::Arrive(index) => {
                 if !self.delayed.is_empty() {
                     let (channel, bytes) = self.delayed.remove(index % self.delayed.len());
-                    let _ = self.stage.hears_bytes(channel, bytes);
+                    let _ = self.harness.receive_bytes(channel, bytes);
                     self.react();
                 }
             }
             Event::GoBack => self.agent.go_back(),
             Event::Reconnect(transport, end) => self.reconnect(transport, end),
             Event::Restart(transport) => {
-                self.reconnect(transport, FormerEnd::Seen);
+                self.reconnect(transport, PreviousSessionEnd::Seen);
                 self.restarts += 1;
                 self.agent.number = FIRST_NUMBER - 1_000 * self.restarts;
                 self.agent.owed = ALL.into();
             }
-            Event::SayGoodbye(fate) => {
+            Event::SayGoodbye(delivery) => {
                 let message = say(self.agent.number).capable(REPORTS_SETTINGS).goodbye();
                 self.agent.number += 1;
-                self.send(message.bytes(), fate);
-                self.reconnect(self.agent.transport(), FormerEnd::Seen);
+                self.send(message.bytes(), delivery);
+                self.reconnect(self.agent.transport(), PreviousSessionEnd::Seen);
             }
             Event::Offer(which) => {
                 self.content = ["good-1", "good-2", "bad-1", "bad-2"][usize::from(which)].into();
-                self.stage.offer.remote_config = offering(&self.content).remote_config;
+                self.harness.offer.remote_config = offering(&self.content).remote_config;
             }
             Event::OfferSettings(which) => {
                 self.host = ["good-1", "good-2", "bad-1", "bad-2"][usize::from(which)].into();
-                self.stage.offer.connection_settings = Some(settings(&self.host));
+                self.harness.offer.connection_settings = Some(settings(&self.host));
             }
             Event::Push => {
-                self.stage.pushed = self.stage.pushes();
+                self.harness.pushed = self.harness.pushes();
                 self.react();
             }
             Event::Wait(seconds) => self.wait(seconds),
@@ -306,17 +306,17 @@ impl World {
         }
     }
 
-    fn send(&mut self, bytes: Bytes, fate: Fate) {
+    fn send(&mut self, bytes: Bytes, delivery: DeliveryResult) {
         let channel = self.agent.channel;
-        match fate {
-            Fate::Lost => {}
-            Fate::Delayed => self.delayed.push((channel, bytes)),
-            Fate::ReplyLost => {
-                let _ = self.stage.hears_bytes(channel, bytes);
+        match delivery {
+            DeliveryResult::Lost => {}
+            DeliveryResult::Delayed => self.delayed.push((channel, bytes)),
+            DeliveryResult::ReplyLost => {
+                let _ = self.harness.receive_bytes(channel, bytes);
                 self.react();
             }
-            Fate::Delivered => self.deliver(&bytes),
-            Fate::Twice => {
+            DeliveryResult::Delivered => self.deliver(&bytes),
+            DeliveryResult::Twice => {
                 self.deliver(&bytes);
                 self.deliver(&bytes);
             }
@@ -324,7 +324,7 @@ impl World {
     }
 
     fn deliver(&mut self, bytes: &Bytes) {
-        let reply = self.stage.hears_bytes(self.agent.channel, bytes.clone());
+        let reply = self.harness.receive_bytes(self.agent.channel, bytes.clone());
         self.react();
         self.tell(&reply);
     }
@@ -334,29 +334,29 @@ impl World {
         self.settings_heard += usize::from(message.connection_settings.is_some());
         self.agent.hear(message);
         if std::mem::replace(&mut self.agent.leaving, Leaving::No) == Leaving::Soon {
-            self.reconnect(self.agent.transport(), FormerEnd::Seen);
+            self.reconnect(self.agent.transport(), PreviousSessionEnd::Seen);
         }
     }
 
     /// Performs the effects: a live WebSocket answers pings, and the agent receives pushed messages.
     fn react(&mut self) {
         loop {
-            for (channel, message) in std::mem::take(&mut self.stage.pushed) {
+            for (channel, message) in std::mem::take(&mut self.harness.pushed) {
                 if channel == self.agent.channel {
                     assert_eq!(message.agent_identification, None, "the agent is the only one there is");
                     self.tell(&message);
                 }
             }
-            let Some(pinged) = self.stage.effects.ping.take() else { return };
+            let Some(pinged) = self.harness.effects.ping.take() else { return };
             if Channel::WebSocket(pinged) == self.agent.channel {
-                let effects = self.stage.session.pong(pinged);
-                self.stage.note(effects);
+                let effects = self.harness.session.pong(pinged);
+                self.harness.note(effects);
             }
         }
     }
 
-    fn reconnect(&mut self, transport: Transport, end: FormerEnd) {
-        let former = self.agent.channel;
+    fn reconnect(&mut self, transport: Transport, end: PreviousSessionEnd) {
+        let previous = self.agent.channel;
         // An HTTP client waits for each response (HTTP-05), so none of its messages is in transit.
         self.delayed.retain(|(channel, _)| *channel != HTTP);
         self.sockets += 1;
@@ -364,36 +364,34 @@ impl World {
             Transport::Http => HTTP,
             Transport::Socket => socket(self.sockets),
         };
-        if let (Channel::WebSocket(connection), FormerEnd::Seen) = (former, end) {
-            self.delayed.retain(|(channel, _)| *channel != former);
-            let effects = self.stage.session.socket_closed(connection, self.stage.now);
-            self.stage.note(effects);
+        if let (Channel::WebSocket(connection), PreviousSessionEnd::Seen) = (previous, end) {
+            self.delayed.retain(|(channel, _)| *channel != previous);
+            let effects = self.harness.session.socket_closed(connection, self.harness.now);
+            self.harness.note(effects);
             self.react();
         }
     }
 
     fn wait(&mut self, seconds: u64) {
-        self.stage.later(seconds);
-        if self.stage.session.deadline().is_some_and(|deadline| deadline <= self.stage.now.instant) {
-            self.stage.pushed = self.stage.expires();
+        self.harness.later(seconds);
+        if self.harness.session.deadline().is_some_and(|deadline| deadline <= self.harness.now.instant) {
+            self.harness.pushed = self.harness.expires();
             self.react();
         }
     }
 
     fn restart_server(&mut self) {
-        let record = self.stage.session.record().clone();
+        let record = self.harness.session.record().clone();
         let remembered = RestoredState {
-            last_reported: record.remote_config.map(|report| report.hash),
-            failed: record.failed_config,
+            reported: PerKind::from_fn(|kind| Some(record.offers[kind].report.clone()?.hash.into())),
+            failed: PerKind::from_fn(|kind| record.offers[kind].failed.clone()),
+            delivered: PerKind::from_fn(|kind| self.harness.session.delivered(kind)),
             description: record.description,
-            connection_settings_reported: record.connection_settings.map(|report| report.hash),
-            connection_settings_offered: self.stage.session.delivered_connection_settings(),
-            failed_connection_settings: record.failed_connection_settings.map(|failed| *failed),
             available_components: record.available_components,
         };
-        self.stage.session = Session::new(uid(), Some(remembered));
+        self.harness.session = Session::new(uid(), Some(remembered));
         self.delayed.retain(|(channel, _)| *channel == HTTP);
-        self.reconnect(self.agent.transport(), FormerEnd::HalfOpen);
+        self.reconnect(self.agent.transport(), PreviousSessionEnd::HalfOpen);
     }
 
     /// Simulates one heartbeat interval on a working connection. The agent sends all its changes at once.
@@ -414,24 +412,29 @@ impl World {
 
     /// Returns the first part of the record that differs from the agent's real state.
     fn difference(&self) -> Option<&'static str> {
-        let record = self.stage.session.record();
+        let record = self.harness.session.record();
         let agent = &self.agent;
         let host = record.description.as_ref().and_then(|description| description.get("host.name"));
         let fault = record.health.as_ref().map(|health| health.last_error.clone());
         let files = say(0).running(&agent.running).0.effective_config.unwrap().config_map.unwrap().config_map;
         let running = reports::summarise(&reports::EffectiveConfigText { files });
-        let report = record.remote_config.as_ref().map(|report| (report.hash.clone(), report.state));
-        let failed = record.failed_config.as_ref().map(|failed| failed.hash.clone());
+        let report =
+            record.offers[OfferKind::RemoteConfig].report.as_deref().map(|report| (report.hash.clone(), report.state));
+        let failed = record.offers[OfferKind::RemoteConfig].failed.as_deref().map(|failed| failed.hash.clone());
         let has_what_is_offered = agent.status.0 == self.content || failed == Some(hash_of(&self.content));
-        let settings = record.connection_settings.as_ref().map(|report| (report.hash.clone(), report.state));
-        let failed_settings = record.failed_connection_settings.as_ref().map(|failed| failed.hash.clone());
+        let settings = record.offers[OfferKind::ConnectionSettings]
+            .report
+            .as_ref()
+            .map(|report| (report.hash.clone(), report.state));
+        let failed_settings =
+            record.offers[OfferKind::ConnectionSettings].failed.as_ref().map(|failed| failed.hash.clone());
         let has_settings = agent.used == self.host || failed_settings == Some(settings_hash(&self.host));
         let settings_are_known =
             settings == Some((settings_hash(&agent.settings.0), OfferState::from_wire(agent.settings.1 as i32)));
         let parts = [
             (host == Some(agent.host().as_str()), "host"),
             (fault == Some(agent.fault()), "health"),
-            (record.effective_config == Some(running), "effective configuration"),
+            (record.effective_config == Some(running.into()), "effective configuration"),
             (
                 report == Some((hash_of(&agent.status.0), OfferState::from_wire(agent.status.1 as i32))),
                 "status of the configuration",
@@ -439,7 +442,7 @@ impl World {
             (has_what_is_offered, "offer"),
             (settings_are_known, "status of the settings"),
             (has_settings, "settings"),
-            (self.stage.is_connected(), "connection"),
+            (self.harness.is_connected(), "connection"),
         ];
         parts.into_iter().find(|(is_right, _)| !is_right).map(|(_, part)| part)
     }
@@ -476,7 +479,7 @@ proptest! {
         }
         prop_assert_eq!(questions, 0);
         let bytes = world.agent.speak();
-        let reply = world.stage.hears_bytes(world.agent.channel, bytes);
+        let reply = world.harness.receive_bytes(world.agent.channel, bytes);
         prop_assert!(is_acknowledgement(&reply), "{:?}", reply);
     }
 }

@@ -43,7 +43,7 @@ fn rejected_truncated_message_leaves_the_session_unchanged() {
         let frame = Bytes::copy_from_slice(&whole[..length]);
         if let Err(violation) = exchange(&mut session, frame, HTTP, now) {
             assert!(!violation.to_string().is_empty());
-            assert_eq!(session.liveness(), Liveness::NotSeen, "ERR-06: nothing has changed");
+            assert_eq!(session.presence().map(|presence| presence.channel), None, "ERR-06: nothing has changed");
         }
     }
 }
@@ -88,11 +88,11 @@ fn decoder_accepts_nested_health_up_to_a_depth_limit() {
 fn empty_websocket_payload_is_processed_as_a_heartbeat() {
     // WS-05, AMB-17
     let inbound = crate::inbound::Inbound::empty_heartbeat(uid());
-    let mut stage = SessionHarness::known(socket(1));
-    let processed = stage.session.receive(inbound, socket(1), stage.now);
-    let effects = stage.session.answer(processed, &Offer::default(), stage.now);
+    let mut harness = SessionHarness::known(socket(1));
+    let processed = harness.session.receive(inbound, socket(1), harness.now);
+    let effects = harness.session.answer(processed, &Offer::default(), harness.now);
     assert_eq!((effects.send.len(), effects.changed), (1, Changed::Nothing));
-    assert_eq!(stage.receive(socket(1), say(2)).flags, 0, "the baseline is where it was");
+    assert_eq!(harness.receive(socket(1), say(2)).flags, 0, "the baseline is where it was");
 }
 
 /// A step in a test with several malicious clients that share one instance UID.
@@ -171,29 +171,29 @@ proptest! {
     }
     #[test]
     fn contradictory_clients_of_one_uid_get_only_valid_replies(moves in vec(a_move(), 0..100)) {
-        let mut stage = SessionHarness::new();
+        let mut harness = SessionHarness::new();
         for next in moves {
             match next {
                 Move::Say { channel, number, capabilities, parts } => {
                     let channel = if channel == 0 { HTTP } else { socket(channel) };
-                    let _ = stage.receive(channel, lie(number, capabilities, parts));
+                    let _ = harness.receive(channel, lie(number, capabilities, parts));
                 }
-                Move::Pong(number) => drop(stage.pongs(number)),
-                Move::Close(number) => drop(stage.closes(number)),
-                Move::Wait(seconds) => stage.later(seconds),
+                Move::Pong(number) => drop(harness.pongs(number)),
+                Move::Close(number) => drop(harness.closes(number)),
+                Move::Wait(seconds) => harness.later(seconds),
                 Move::Offer(number) => {
-                    stage.offer = offering(&format!("offer {number}"));
-                    stage.offer.connection_settings = Some(settings(&format!("offer-{number}")));
-                    stage.offer.certificate_requests =
+                    harness.offer = offering(&format!("offer {number}"));
+                    harness.offer.connection_settings = Some(settings(&format!("offer-{number}")));
+                    harness.offer.certificate_requests =
                         [CertificateRequests::NotServed, CertificateRequests::Served][usize::from(number % 2)];
                 }
-                Move::Refuse => drop(stage.refuses("a whim")),
-                Move::Reoffer => stage.session.reoffer(),
+                Move::Refuse => drop(harness.refuses("any reason")),
+                Move::Reoffer => harness.session.reoffer(),
             }
-            for (channel, _) in stage.pushes().into_iter().chain(stage.expires()) {
+            for (channel, _) in harness.pushes().into_iter().chain(harness.expires()) {
                 prop_assert_ne!(channel, HTTP, "nothing is pushed over HTTP");
             }
-            let due = stage.session.deadline().is_some_and(|deadline| deadline <= stage.now.instant);
+            let due = harness.session.deadline().is_some_and(|deadline| deadline <= harness.now.instant);
             prop_assert!(!due, "a deadline that has passed was acted on");
         }
     }

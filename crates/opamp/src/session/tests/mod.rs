@@ -1,4 +1,4 @@
-//! Transcripts: messages of an agent and the replies to them. `Stage` checks the invariants after every step.
+//! Transcripts: messages of an agent and the replies to them. The harness checks the invariants after every step.
 
 mod certificates;
 mod connection_settings;
@@ -33,7 +33,7 @@ use crate::{
         RemoteConfigStatuses, ServerToAgent, any_value::Value,
     },
     offers::{
-        CertificateRequests, ConfigHash, ConnectionSettingsOffer, Offer, RemoteConfigOffer,
+        CertificateRequests, EncodedOffer, Offer, OfferHash,
         connection_settings::{OpampSettings, Recipient, Transport},
     },
 };
@@ -64,23 +64,23 @@ pub(super) fn uid() -> InstanceUid {
 
 /// Returns an offer of one file with this content. The hash covers only the content.
 pub(super) fn offering(content: &str) -> Offer {
-    let hash = ConfigHash::of(content.as_bytes());
+    let hash = OfferHash::of(content.as_bytes());
     let file = AgentConfigFile { body: Bytes::copy_from_slice(content.as_bytes()), content_type: String::new() };
     let config = AgentConfigMap { config_map: BTreeMap::from([(String::new(), file)]) };
     let remote_config =
         AgentRemoteConfig { config: Some(config), config_hash: Bytes::copy_from_slice(hash.as_bytes()) };
     let message = ServerToAgent { remote_config: Some(remote_config), ..ServerToAgent::default() };
     let encoded = message.encode_to_vec().into();
-    Offer { remote_config: Some(Arc::new(RemoteConfigOffer { hash, encoded })), ..Offer::default() }
+    Offer { remote_config: Some(Arc::new(EncodedOffer { hash, encoded, heartbeat: None })), ..Offer::default() }
 }
 
 /// Returns connection settings with this host.
-pub(super) fn settings(host: &str) -> Arc<ConnectionSettingsOffer> {
+pub(super) fn settings(host: &str) -> Arc<EncodedOffer> {
     settings_with(host, 1, 30)
 }
 
 /// Returns connection settings for an agent with these capabilities, with this interval.
-pub(super) fn settings_with(host: &str, capabilities: u64, heartbeat_seconds: u64) -> Arc<ConnectionSettingsOffer> {
+pub(super) fn settings_with(host: &str, capabilities: u64, heartbeat_seconds: u64) -> Arc<EncodedOffer> {
     let settings = OpampSettings {
         endpoint: format!("wss://{host}/v1/opamp"),
         headers: Vec::new(),
@@ -94,12 +94,17 @@ pub(super) fn settings_with(host: &str, capabilities: u64, heartbeat_seconds: u6
 }
 
 /// Returns an offer that contains only connection settings with this host.
-pub(super) fn leading_to(host: &str) -> Offer {
+pub(super) fn offering_settings(host: &str) -> Offer {
     Offer { connection_settings: Some(settings(host)), ..Offer::default() }
 }
 
+/// Returns a value for one kind of offer, and none for the others.
+pub(super) fn only<T>(kind: OfferKind, value: impl Into<T>) -> PerKind<Option<T>> {
+    PerKind::default().with(kind, Some(value.into()))
+}
+
 pub(super) fn hash_of(content: &str) -> Vec<u8> {
-    if content.is_empty() { Vec::new() } else { ConfigHash::of(content.as_bytes()).as_bytes().to_vec() }
+    if content.is_empty() { Vec::new() } else { OfferHash::of(content.as_bytes()).as_bytes().to_vec() }
 }
 
 pub(super) fn settings_hash(host: &str) -> Vec<u8> {
@@ -220,6 +225,10 @@ pub(super) struct SessionHarness {
     pub(super) pushed: Vec<(Channel, ServerToAgent)>,
     /// Effects of the last step, without the sent messages.
     pub(super) effects: Effects,
+    /// The certificate request in the last message, if the caller had to decide about it.
+    pub(super) request: Option<Bytes>,
+    /// The decision about the next request.
+    pub(super) answer: CertificateAnswer,
 }
 
 impl SessionHarness {
@@ -234,14 +243,16 @@ impl SessionHarness {
             offer: Offer::default(),
             pushed: Vec::new(),
             effects: Effects::default(),
+            request: None,
+            answer: CertificateAnswer::Pending,
         }
     }
 
-    /// Creates a stage with an agent that has reported in full with sequence number 1.
+    /// Creates a harness with an agent that has reported in full with sequence number 1.
     pub(super) fn known(channel: Channel) -> Self {
-        let mut stage = Self::new();
-        let _ = stage.receive(channel, full(1));
-        stage
+        let mut harness = Self::new();
+        let _ = harness.receive(channel, full(1));
+        harness
     }
 
     pub(super) fn later(&mut self, seconds: u64) {
@@ -252,26 +263,31 @@ impl SessionHarness {
 
     /// Receives a message of the agent and returns the only reply.
     pub(super) fn receive(&mut self, from: Channel, say: impl std::borrow::Borrow<MessageBuilder>) -> ServerToAgent {
-        self.hears_bytes(from, say.borrow().bytes())
+        self.receive_bytes(from, say.borrow().bytes())
     }
 
-    pub(super) fn hears_bytes(&mut self, from: Channel, bytes: Bytes) -> ServerToAgent {
-        self.hears_inbound(from, decode(bytes).unwrap())
+    pub(super) fn receive_bytes(&mut self, from: Channel, bytes: Bytes) -> ServerToAgent {
+        self.receive_inbound(from, decode(bytes).unwrap())
     }
 
     /// Receives a poll from this host and TCP port.
-    pub(super) fn hears_poll(
+    pub(super) fn receive_poll(
         &mut self,
         host: u8,
         port: u16,
         say: impl std::borrow::Borrow<MessageBuilder>,
     ) -> ServerToAgent {
         let inbound = decode(say.borrow().bytes()).unwrap();
-        self.hears_inbound(HTTP, Inbound { remote: Some(([10, 0, 0, host], port).into()), ..inbound })
+        self.receive_inbound(HTTP, Inbound { remote: Some(([10, 0, 0, host], port).into()), ..inbound })
     }
 
-    fn hears_inbound(&mut self, from: Channel, inbound: Inbound) -> ServerToAgent {
+    fn receive_inbound(&mut self, from: Channel, inbound: Inbound) -> ServerToAgent {
+        let request = inbound.certificate_request().ok().flatten().map(Bytes::copy_from_slice);
         let processed = self.session.receive(inbound, from, self.now);
+        self.request = request.filter(|_| processed.takes_offer());
+        if self.request.is_some() && self.offer.certificate_requests == CertificateRequests::Served {
+            self.session.answer_certificate_request(std::mem::replace(&mut self.answer, CertificateAnswer::Pending));
+        }
         let effects = self.session.answer(processed, &self.offer, self.now);
         self.note(effects);
         let (channel, reply) = self.pushed.pop().expect("every message has a reply (STS-05)");
@@ -289,9 +305,8 @@ impl SessionHarness {
 
     /// Refuses a certificate that the agent requested earlier.
     pub(super) fn refuses(&mut self, reason: &str) -> Vec<(Channel, ServerToAgent)> {
-        let effects = self.session.refuse_certificate(reason);
-        self.note(effects);
-        std::mem::take(&mut self.pushed)
+        self.session.answer_certificate_request(CertificateAnswer::Refused(reason.into()));
+        self.pushes()
     }
 
     /// Handles expired deadlines, as the caller does.
@@ -352,7 +367,7 @@ impl SessionHarness {
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        matches!(self.session.liveness(), Liveness::Connected { .. })
+        self.session.channel().is_some()
     }
 }
 

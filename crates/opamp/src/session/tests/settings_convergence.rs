@@ -11,7 +11,7 @@ use super::*;
 
 /// Whether the client sends a disconnect message before it connects with new settings.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Manners {
+enum ClientBehaviour {
     Polite,
     Rude,
 }
@@ -25,9 +25,9 @@ enum Counter {
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    Speak(Fate),
+    Speak(DeliveryResult),
     Offer(u8),
-    Push(Fate),
+    Push(DeliveryResult),
     /// The client reconnects for another reason than new settings.
     Reconnect,
     Wait(u64),
@@ -36,20 +36,20 @@ enum Event {
 
 /// What happens to a message from the server.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Fate {
+enum DeliveryResult {
     Arrives,
     IsLost,
 }
 
-fn fate() -> impl Strategy<Value = Fate> {
-    prop_oneof![3 => Just(Fate::Arrives), 1 => Just(Fate::IsLost)]
+fn delivery() -> impl Strategy<Value = DeliveryResult> {
+    prop_oneof![3 => Just(DeliveryResult::Arrives), 1 => Just(DeliveryResult::IsLost)]
 }
 
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
-        8 => fate().prop_map(Event::Speak),
+        8 => delivery().prop_map(Event::Speak),
         2 => (0..3_u8).prop_map(Event::Offer),
-        2 => fate().prop_map(Event::Push),
+        2 => delivery().prop_map(Event::Push),
         1 => Just(Event::Reconnect),
         1 => prop_oneof![Just(1_u64), Just(40), Just(2000)].prop_map(Event::Wait),
         1 => Just(Event::ServerRestart),
@@ -57,8 +57,8 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 struct World {
-    stage: SessionHarness,
-    manners: Manners,
+    harness: SessionHarness,
+    manners: ClientBehaviour,
     counter: Counter,
     channel: Channel,
     sockets: u64,
@@ -75,11 +75,11 @@ struct World {
 }
 
 impl World {
-    fn new(channel: Channel, manners: Manners, counter: Counter) -> Self {
-        let mut stage = SessionHarness::new();
-        stage.offer = leading_to("host-0");
+    fn new(channel: Channel, manners: ClientBehaviour, counter: Counter) -> Self {
+        let mut harness = SessionHarness::new();
+        harness.offer = offering_settings("host-0");
         Self {
-            stage,
+            harness,
             manners,
             counter,
             channel,
@@ -96,26 +96,26 @@ impl World {
 
     fn happen(&mut self, event: Event) {
         match event {
-            Event::Speak(fate) => self.speak(fate),
+            Event::Speak(delivery) => self.speak(delivery),
             Event::Offer(which) if format!("host-{which}") != self.wanted => {
                 self.wanted = format!("host-{which}");
-                self.stage.offer = leading_to(&self.wanted);
+                self.harness.offer = offering_settings(&self.wanted);
                 self.made = 0;
             }
             Event::Offer(_) => {}
-            Event::Push(fate) => {
-                for (_, message) in self.stage.pushes() {
-                    self.hear(&message, fate);
+            Event::Push(delivery) => {
+                for (_, message) in self.harness.pushes() {
+                    self.hear(&message, delivery);
                 }
             }
             Event::Reconnect => self.reconnect(),
-            Event::Wait(seconds) => self.stage.later(seconds),
+            Event::Wait(seconds) => self.harness.later(seconds),
             Event::ServerRestart => {
                 let remembered = RestoredState {
-                    connection_settings_offered: self.stage.session.delivered_connection_settings(),
+                    delivered: PerKind::from_fn(|kind| self.harness.session.delivered(kind)),
                     ..RestoredState::default()
                 };
-                self.stage.session = Session::new(uid(), Some(remembered));
+                self.harness.session = Session::new(uid(), Some(remembered));
                 self.reconnect();
             }
         }
@@ -123,49 +123,49 @@ impl World {
 
     /// Counts an offer and decides whether it is lost. The server gives up after three lost offers of the same hash, so
     /// at most two are lost.
-    fn suffer(&mut self, message: &ServerToAgent, fate: Fate) -> Fate {
-        let Some(host) = host_in(message) else { return fate };
+    fn suffer(&mut self, message: &ServerToAgent, delivery: DeliveryResult) -> DeliveryResult {
+        let Some(host) = host_in(message) else { return delivery };
         if host != self.offered {
             self.offered = host;
             self.lost = 0;
         }
         self.made += 1;
-        if fate == Fate::IsLost && self.lost < 2 {
+        if delivery == DeliveryResult::IsLost && self.lost < 2 {
             self.lost += 1;
-            return Fate::IsLost;
+            return DeliveryResult::IsLost;
         }
-        Fate::Arrives
+        DeliveryResult::Arrives
     }
 
-    fn speak(&mut self, fate: Fate) {
+    fn speak(&mut self, delivery: DeliveryResult) {
         let (number, capabilities) = (self.number, ACCEPTS_SETTINGS);
         let bytes = self.unanswered.take().unwrap_or_else(|| {
             self.number += 1;
             full(number).capable(capabilities).bytes()
         });
-        let reply = self.stage.hears_bytes(self.channel, bytes.clone());
-        if self.channel == HTTP && self.suffer(&reply, fate) == Fate::IsLost {
+        let reply = self.harness.receive_bytes(self.channel, bytes.clone());
+        if self.channel == HTTP && self.suffer(&reply, delivery) == DeliveryResult::IsLost {
             self.unanswered = Some(bytes);
         } else if self.channel == HTTP {
             self.take(&reply);
         } else {
-            self.hear(&reply, fate);
+            self.hear(&reply, delivery);
         }
     }
 
     /// Receives a message on a WebSocket. If the message is lost, the connection breaks.
-    fn hear(&mut self, message: &ServerToAgent, fate: Fate) {
-        match self.suffer(message, fate) {
-            Fate::Arrives => self.take(message),
-            Fate::IsLost => self.reconnect(),
+    fn hear(&mut self, message: &ServerToAgent, delivery: DeliveryResult) {
+        match self.suffer(message, delivery) {
+            DeliveryResult::Arrives => self.take(message),
+            DeliveryResult::IsLost => self.reconnect(),
         }
     }
 
     fn take(&mut self, message: &ServerToAgent) {
         let Some(host) = host_in(message) else { return };
         self.used = host;
-        if self.manners == Manners::Polite && self.channel != HTTP {
-            let _ = self.stage.receive(self.channel, say(self.number).capable(ACCEPTS_SETTINGS).goodbye());
+        if self.manners == ClientBehaviour::Polite && self.channel != HTTP {
+            let _ = self.harness.receive(self.channel, say(self.number).capable(ACCEPTS_SETTINGS).goodbye());
             self.number += 1;
         }
         if self.counter == Counter::BeginsAnew {
@@ -176,7 +176,7 @@ impl World {
 
     fn reconnect(&mut self) {
         if let Channel::WebSocket(connection) = self.channel {
-            let _ = self.stage.session.socket_closed(connection, self.stage.now);
+            let _ = self.harness.session.socket_closed(connection, self.harness.now);
             self.sockets += 1;
             self.channel = socket(self.sockets);
         }
@@ -189,7 +189,7 @@ proptest! {
     #[test]
     fn agent_without_settings_status_converges_after_few_offers(
         channel in prop_oneof![Just(socket(1)), Just(HTTP)],
-        manners in prop_oneof![Just(Manners::Polite), Just(Manners::Rude)],
+        manners in prop_oneof![Just(ClientBehaviour::Polite), Just(ClientBehaviour::Rude)],
         counter in prop_oneof![Just(Counter::GoesOn), Just(Counter::BeginsAnew)],
         events in vec(event(), 0..60),
     ) {
@@ -199,16 +199,16 @@ proptest! {
             world.happen(event);
         }
         for _ in 0..6 {
-            world.happen(Event::Speak(Fate::Arrives));
-            world.stage.later(30);
+            world.happen(Event::Speak(DeliveryResult::Arrives));
+            world.harness.later(30);
         }
         prop_assert_eq!(&world.used, &world.wanted);
         // Each server process may have to learn again that the agent has the settings.
         prop_assert!(world.made <= 3 * (restarts + 1) + world.lost, "{} offers", world.made);
         let made = world.made;
         for _ in 0..50 {
-            world.happen(Event::Push(Fate::Arrives));
-            world.happen(Event::Speak(Fate::Arrives));
+            world.happen(Event::Push(DeliveryResult::Arrives));
+            world.happen(Event::Speak(DeliveryResult::Arrives));
             world.happen(Event::Reconnect);
             world.happen(Event::Wait(1000));
         }

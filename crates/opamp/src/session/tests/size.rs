@@ -17,17 +17,15 @@ fn heap(session: &Session) -> usize {
     let record = session.record();
     let description = record.description.as_ref().unwrap();
     let health = record.health.as_ref().unwrap();
-    let report = record.remote_config.as_ref().unwrap();
+    let report = record.offers[OfferKind::RemoteConfig].report.as_deref().unwrap();
     let texts =
         [health.status.capacity(), health.last_error.capacity(), report.hash.capacity(), report.error.capacity()];
     let texts: usize = texts.into_iter().filter(|capacity| *capacity > 0).map(|capacity| capacity + OVERHEAD).sum();
-    map(&description.identifying) + map(&description.non_identifying) + texts
+    map(&description.identifying) + map(&description.non_identifying) + texts + size_of_val(report) + OVERHEAD
 }
 
-/// Four pointers are for connection settings and certificate requests. They own no memory in a typical session, which
-/// has neither.
 #[test]
-fn typical_session_uses_at_most_2620_bytes() {
+fn typical_session_uses_at_most_1500_bytes() {
     let attribute = |key: &str, value: &str| KeyValue {
         key: key.into(),
         value: Some(AnyValue { value: Some(Value::StringValue(value.into())) }),
@@ -49,9 +47,20 @@ fn typical_session_uses_at_most_2620_bytes() {
             attribute("cloud.region", "eu-central-1"),
         ],
     });
-    let mut stage = SessionHarness::new();
-    let _ = stage.receive(socket(1), report);
-    let (own, heap) = (size_of::<Session>(), heap(&stage.session));
-    assert!(own <= 816, "{own} bytes");
-    assert!(own + heap <= 2620, "{own} + {heap} bytes");
+    let mut harness = SessionHarness::new();
+    let _ = harness.receive(socket(1), report);
+    let (own, heap) = (size_of::<Session>(), heap(&harness.session));
+    assert!(own + heap <= 1500, "{own} + {heap} bytes");
+}
+
+#[test]
+fn session_takes_at_most_560_bytes_and_allocates_only_for_the_offers_that_it_gets() {
+    let mut harness = SessionHarness::known(socket(1));
+    harness.offer = offering("a");
+    harness.session.enqueue(OneTimeMessage::CertificateRefusal("no".into()));
+    assert_eq!(harness.pushes().len(), 2);
+    let session = harness.session;
+    assert!(session.queue.is_none() && session.offers[OfferKind::ConnectionSettings].is_none());
+    let sizes = (size_of::<Session>(), size_of::<OfferHistory>());
+    assert!(sizes.0 <= 560 && sizes.1 <= 120, "{sizes:?}");
 }

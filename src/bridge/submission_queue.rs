@@ -62,7 +62,7 @@ pub struct CertificateSubmission {
 
 /// The queue of waiting requests.
 #[derive(Default)]
-pub(in crate::bridge) struct SubmissionQueue {
+pub struct SubmissionQueue {
     waiting: Mutex<CertificateRequestQueue>,
     changed: Notify,
 }
@@ -107,7 +107,7 @@ impl CertificateRequestQueue {
 impl SubmissionQueue {
     /// Adds a request to the queue. It replaces an earlier request of the same agent. After failures, it has to wait.
     /// Returns `false` if the queue is full.
-    pub(in crate::bridge) fn submit(&self, submission: CertificateSubmission, now: Instant) -> bool {
+    pub fn submit(&self, submission: CertificateSubmission, now: Instant) -> bool {
         let delay = match submission.failures {
             0 => Duration::ZERO,
             failures => retry_delay(MIN_RETRY_DELAY, failures - 1, MAX_RETRY_DELAY),
@@ -131,7 +131,7 @@ impl SubmissionQueue {
     }
 
     /// Waits until a request is due, and takes it.
-    pub(in crate::bridge) async fn next(&self) -> CertificateSubmission {
+    pub async fn next(&self) -> CertificateSubmission {
         loop {
             let due = {
                 let mut waiting = self.waiting.lock();

@@ -1,0 +1,189 @@
+//! Decides about the events of a connection.
+
+use std::{
+    cell::LazyCell,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use opamp::{
+    InstanceUid,
+    inbound::Inbound,
+    messages::AgentToServer,
+    reports::{EffectiveConfigSummary, EffectiveConfigText, for_each_text},
+    session::{Channel, ConnectionId, Session},
+    violation::Violation,
+};
+
+use super::{AgentUpdate, certificate_requests::ParsedRequest};
+use crate::{
+    agent_status::{queue::Urgency, retention::valid_object},
+    bridge::{
+        actions::{AgentAction, ReportedText},
+        client::AgentClient,
+        connections::Detachment,
+        effective_config::{KeptEffectiveConfig, stores_texts},
+        pending_approvals::ApprovalWait,
+    },
+    fleets::FleetEntry,
+    revisions::secret_redactor::SecretRedactor,
+};
+
+/// Maximum time that an agent's heartbeats take the fast path.
+const MAX_FAST_PATH: Duration = Duration::from_secs(3600);
+
+impl AgentUpdate<'_> {
+    /// Processes a message from an admitted client, and replies. Returns the rule that the message violates.
+    pub fn receive(
+        &mut self,
+        client: &AgentClient,
+        mut inbound: Inbound,
+        request: Option<ParsedRequest>,
+    ) -> Option<Violation> {
+        if self.state.session.presence().is_none() {
+            // The object may have changed before the registry had the session.
+            self.state.object = valid_object(&self.inputs.objects).cloned();
+        }
+        self.request_missing_text();
+        self.redact(&mut inbound.message);
+        inbound.remote = Some(client.connection.remote);
+        let processed = self.state.session.receive(inbound, client.channel(), self.now);
+        // This must precede the look-up of the offer, which depends on the client's identity.
+        if processed.is_from_agent() {
+            self.record_client(Some(client));
+        } else {
+            self.state.candidates.retain(|candidate| candidate.channel() != client.channel());
+            self.state.candidates.push(client.clone());
+        }
+        if processed.has_new_attributes {
+            self.state.assignment.invalidate();
+        }
+        self.refresh();
+        let takes_offer = processed.takes_offer();
+        if let Some(request) = request.filter(|_| takes_offer) {
+            self.receive_request(request);
+        }
+        let offer = self.state.offer();
+        let violation = self.apply(|session, now| session.answer(processed, &offer, now));
+        if takes_offer && self.state.session.channel() == Some(client.channel()) {
+            self.finish_reply(client.channel());
+        }
+        violation
+    }
+
+    /// Redacts the fleets' secrets, and the private keys that the operator generated for the agent.
+    fn redact(&self, message: &mut AgentToServer) {
+        let fleets = LazyCell::new(|| self.state.assignment.quotable(&self.inputs.catalog));
+        let keys = self.inputs.certificates.iter().filter_map(|certificate| certificate.private_key.as_ref());
+        let own = LazyCell::new(|| SecretRedactor::of_texts(keys.map(|key| key.expose().as_bytes())));
+        for_each_text(message, |text| {
+            for fleet in &*fleets {
+                *text = fleet.redact(text).into_owned();
+            }
+            *text = own.redact(text).into_owned();
+        });
+    }
+
+    /// Updates the status of an agent that stays connected, and decides whether its heartbeats take the fast path.
+    fn finish_reply(&mut self, channel: Channel) {
+        // The reply contains what is due, unless it is a one-time message.
+        self.needs_push = self.state.session.has_queued_messages();
+        let remote = self.state.remote_session(&self.inputs.settings.owner);
+        if channel == Channel::Http && self.state.object.is_some() && self.state.status.reclaim(remote) {
+            self.write(Urgency::Connection);
+        }
+        if self.state.awaits_second_poll || self.has_low_priority() {
+            return self.write(Urgency::Other);
+        }
+        let is_acknowledged = matches!(&*self.actions.replies, [reply] if reply.is_acknowledgement());
+        let is_settled = self.state.status.is_ours() && matches!(self.state.approval, ApprovalWait::No);
+        if is_acknowledged && is_settled && !self.request_missing_text() {
+            self.state.fast_path_until = Some(self.next_change().unwrap_or(self.now.instant + MAX_FAST_PATH));
+        }
+    }
+
+    /// Returns when a heartbeat needs more than an acknowledgement, even if nothing happens before.
+    fn next_change(&self) -> Option<Instant> {
+        let now = self.now.instant;
+        let valid_for = self.state.principal()?.expires.map(|expires| expires.duration_since(self.now.wall));
+        let expires = valid_for.and_then(|valid_for| now.checked_add(valid_for.try_into().unwrap_or_default()));
+        let text = self.state.effective_config.as_ref().and_then(|text| text.next_request_at());
+        [self.state.session.next_retry(now), text, expires].into_iter().flatten().filter(|at| *at > now).min()
+    }
+
+    /// Sends what is due to the agent on this WebSocket.
+    pub fn push(&mut self, socket: ConnectionId) {
+        if self.state.session.channel() == Some(Channel::WebSocket(socket)) {
+            self.refresh();
+            self.request_missing_text();
+            let offer = self.state.offer();
+            self.apply(|session, now| session.push(&offer, now));
+            self.needs_push = false;
+        }
+    }
+
+    /// Handles the proof that a WebSocket is alive.
+    pub fn pong(&mut self, socket: ConnectionId) {
+        if self.state.session.channel() == Some(Channel::WebSocket(socket)) && self.state.status.reclaim(None) {
+            self.write(Urgency::Connection);
+        }
+        self.apply(|session, _| session.pong(socket));
+    }
+
+    pub fn socket_closed(&mut self, socket: ConnectionId) {
+        self.apply(|session, now| session.socket_closed(socket, now));
+    }
+
+    /// Handles expired deadlines.
+    pub fn expire(&mut self) {
+        let previous = self.state.session.channel();
+        self.apply(Session::expire);
+        self.detach_if_unused(previous, Detachment::Silent);
+        self.refresh();
+    }
+
+    /// Handles the first use of an instance UID that this session has assigned.
+    pub fn confirm_new_uid(&mut self, new_uid: InstanceUid) {
+        let channel = self.state.session.confirm_new_uid(new_uid);
+        self.detach_if_unused(channel, Detachment::KeepOpen);
+    }
+
+    fn detach_if_unused(&mut self, channel: Option<Channel>, how: Detachment) {
+        let unused = channel.filter(|channel| !self.state.session.uses_channel(*channel)).and_then(Channel::socket);
+        self.actions.list.extend(unused.map(|socket| AgentAction::Detach(socket, how)));
+    }
+
+    /// Submits an effective configuration that the agent has just reported, if its fleet stores texts.
+    pub(super) fn submit_text(&mut self, text: EffectiveConfigText) {
+        let Some((fleet, summary)) = self.wanted_text() else { return };
+        if self.state.effective_config.get_or_insert_default().accept(&fleet, &summary, self.now.instant) {
+            let quotable = self.state.assignment.quotable(&self.inputs.catalog);
+            self.act(AgentAction::StoreText(ReportedText { text, summary, fleet, quotable }));
+        }
+    }
+
+    /// Requests a full report if the fleet stores texts and the agent's text is missing: the fleet has just started to
+    /// store them, or the Secret was deleted. Returns whether it did so.
+    fn request_missing_text(&mut self) -> bool {
+        let Some((fleet, summary)) = self.wanted_text() else { return false };
+        let text = self.state.effective_config.get_or_insert_default();
+        let is_due = text.request_text(&fleet, &summary, self.now.instant);
+        if is_due {
+            self.state.session.request_full_report();
+        }
+        is_due
+    }
+
+    fn wanted_text(&self) -> Option<(Arc<FleetEntry>, EffectiveConfigSummary)> {
+        let fleet = self.state.admitting_fleet().filter(|fleet| stores_texts(fleet))?;
+        Some((Arc::clone(fleet), self.state.session.record().effective_config.as_deref()?.clone()))
+    }
+
+    /// Changes the state of the agent's text. If `change` returns true, updates the status and requests a missing text.
+    pub fn update_text(&mut self, change: impl FnOnce(&mut KeptEffectiveConfig) -> bool) {
+        if self.state.effective_config.as_deref_mut().is_some_and(change) {
+            self.write(Urgency::Other);
+            self.needs_push = true;
+        }
+    }
+}

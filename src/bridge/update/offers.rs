@@ -1,0 +1,105 @@
+//! Decides which fleet an agent belongs to, whether it needs an approval, and what it gets.
+
+use std::{mem, sync::Arc};
+
+use opamp::{
+    offers::{Offer, OfferKind, connection_settings::Recipient},
+    session::Channel,
+};
+
+use super::AgentUpdate;
+use crate::{
+    agent_status::{agent_summary::Acceptance, queue::Urgency},
+    bridge::{
+        actions::AgentAction,
+        assignment::DesiredConnectionSettings,
+        authorize::acceptance,
+        connection_settings::AgentSettings,
+        pending_approvals::{ApprovalSlot, ApprovalWait},
+    },
+    fleets::AssignmentInput,
+};
+
+impl AgentUpdate<'_> {
+    /// Updates the agent's fleet and offer if they may have changed. Does nothing if the agent has disconnected and needs
+    /// no further write.
+    pub(super) fn refresh(&mut self) {
+        let Some(&presence) = self.state.session.presence().filter(|_| !self.state.status.is_released()) else {
+            return;
+        };
+        let hashes = |offer: Offer| OfferKind::ALL.map(|kind| offer.of(kind).map(|offer| offer.hash));
+        let previous = hashes(self.state.offer());
+        self.state.suspended_until.take_if(|until| *until <= self.now.instant);
+        self.refresh_assignment();
+        self.refresh_connection_settings(presence.channel);
+        self.review_open_request();
+        self.request_approval_slot();
+        self.audit_admission();
+        self.needs_push |= hashes(self.state.offer()) != previous;
+    }
+
+    fn refresh_assignment(&mut self) {
+        let (state, inputs) = (&mut *self.state, self.inputs);
+        let Some(client) = &state.client else { return };
+        let input = AssignmentInput {
+            uid: self.uid,
+            client: client.principal.as_ref().into(),
+            attributes: state.session.record().description.as_ref(),
+            namespace: state.object.as_deref().map(|object| &*object.namespace),
+        };
+        let seen = state.object.as_deref().and_then(|object| object.revision.as_ref());
+        let update = state.assignment.refresh(&inputs.catalog, &input, seen, self.now.instant);
+        let next = state.fleet().map_or(Acceptance::Admitted, |fleet| acceptance(fleet, &inputs.objects));
+        let previous = mem::replace(&mut state.fleet_acceptance, next);
+        let config = &state.session.record().offers[OfferKind::RemoteConfig];
+        if state.offer().remote_config.is_some_and(|offered| config.is_applied(offered.hash.as_bytes())) {
+            // The agent no longer quotes a previous configuration.
+            state.assignment.previous_fleets = Vec::new();
+        }
+        self.write((previous != next).then_some(Urgency::Configuration));
+        self.write(update.urgency);
+        self.actions.list.extend(update.outdated.map(AgentAction::RefreshFleet));
+    }
+
+    fn refresh_connection_settings(&mut self, channel: Channel) {
+        let state = &mut *self.state;
+        let recipient = Recipient { capabilities: state.session.record().capabilities, transport: channel.into() };
+        let (desired, acceptance) = (state.desired_connection_settings(), state.acceptance());
+        let (current, mut next) = (state.connection_settings.as_deref(), None);
+        if let DesiredConnectionSettings::Settings { fleet, connection } = desired {
+            if current.is_some_and(|current| current.is_current(connection, (recipient, acceptance), self.now)) {
+                return;
+            }
+            next = Some(AgentSettings::new(fleet, connection, recipient, acceptance, self.inputs));
+        }
+        let view = |settings: &AgentSettings| (settings.view(), settings.issued.clone());
+        let is_changed = current.map(view) != next.as_ref().map(view);
+        state.certificate_requests = desired.certificate_requests().unwrap_or(state.certificate_requests);
+        state.connection_settings = next.map(Box::new);
+        self.write(is_changed.then_some(Urgency::Configuration));
+    }
+
+    /// Requests a slot for an agent that waits for approval until its object shows this, and releases the slot then.
+    fn request_approval_slot(&mut self) {
+        let state = &mut *self.state;
+        let pending_in = state.object.as_ref().filter(|object| object.is_pending()).map(|object| &*object.namespace);
+        let fleet = state.fleet().filter(|_| state.acceptance() == Acceptance::Pending);
+        match (fleet.filter(|fleet| pending_in != Some(&fleet.namespace)).zip(state.client.as_ref()), &state.approval) {
+            (None, _) => state.approval = ApprovalWait::No,
+            (Some((fleet, _)), ApprovalWait::Reserved(slot)) if slot.namespace == fleet.namespace => {}
+            (Some((fleet, client)), _) => {
+                self.actions.list.push(AgentAction::ReserveApprovalSlot(Arc::clone(fleet), client.clone()));
+                state.approval = ApprovalWait::Reserving;
+            }
+        }
+    }
+
+    /// Handles the result of [`AgentAction::ReserveApprovalSlot`].
+    pub fn set_approval_slot(&mut self, slot: Option<Arc<ApprovalSlot>>) {
+        if matches!(self.state.approval, ApprovalWait::Reserving) {
+            self.write(if slot.is_some() { Urgency::NewAgent } else { Urgency::Other });
+            self.state.approval = slot.map_or(ApprovalWait::LimitReached, ApprovalWait::Reserved);
+            self.audit_admission();
+        }
+    }
+}
