@@ -153,6 +153,8 @@ impl Bridge {
         let share_key = client.principal.share_key(client.connection.remote.ip());
         let inputs = self.read_inputs(uid, share_key, vec![Arc::clone(&client.principal)]);
         let mut state = AgentState::new(uid, share_key, &inputs.objects, self.settings.http_silence);
+        // The writer may still know a claim number of a dropped session. This session must not repeat it.
+        state.status.claim_number = rand::random_range(0..u64::MAX / 2);
         let previous = self.renamed_uids.lock().previous_uid(uid);
         state.previous_uid = previous.map(|uid| Box::new(PreviousUid { uid, until: None }));
         AgentUpdate::begin(&mut state, &inputs, None).admit(client, registration)?;

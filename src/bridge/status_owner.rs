@@ -24,7 +24,7 @@ use crate::{
 /// Whether this replica writes the status of one agent.
 #[derive(Debug, Default)]
 pub struct StatusOwnership {
-    /// Counts how often this session has taken the status. The writer increases the epoch once for each number.
+    /// Increases when this session takes the status. The writer increases the epoch once for each number.
     pub claim_number: u64,
     pub owner: StatusOwner,
     /// The last remote session that this one has reacted to. The cache may deliver it again.
@@ -50,7 +50,7 @@ pub struct RemoteSession {
     /// Both sessions began in the same second, so `is_older` may be wrong.
     is_simultaneous: bool,
     is_connected: bool,
-    uses_websocket: bool,
+    transport: AgentTransport,
 }
 
 /// What the local session must do about a remote one.
@@ -84,7 +84,7 @@ impl RemoteSession {
             is_older: start_order(remote.since, &remote.replica) < start_order(local_since, &owner.replica),
             is_simultaneous: remote.since.as_second() == local_since.as_second(),
             is_connected: object.is_connected(),
-            uses_websocket: remote.transport == AgentTransport::WebSocket,
+            transport: remote.transport,
         })
     }
 }
@@ -133,7 +133,7 @@ impl StatusOwnership {
         match local? {
             Channel::WebSocket(socket) if !remote.is_older => Some(ConflictResolution::Ping(socket)),
             // The agent has moved, or its polls reach both replicas in turn.
-            Channel::Http if !remote.is_older || !remote.uses_websocket => None,
+            Channel::Http if !remote.is_older || remote.transport == AgentTransport::Http => None,
             Channel::Http if remote.is_simultaneous => Some(ConflictResolution::EndSession),
             Channel::WebSocket(_) | Channel::Http => Some(ConflictResolution::NewUid),
         }
@@ -143,7 +143,9 @@ impl StatusOwnership {
     /// session. It keeps the status while it is connected, unless it is a newer one on a WebSocket: one agent never does
     /// both, so there are two agents (DUP-02).
     pub fn reclaim(&mut self, remote: Option<RemoteSession>) -> bool {
-        let may_take = remote.is_none_or(|remote| !remote.is_connected || remote.uses_websocket && !remote.is_older);
+        let may_take = remote.is_none_or(|remote| {
+            !remote.is_connected || remote.transport == AgentTransport::WebSocket && !remote.is_older
+        });
         let takes = may_take && self.owner == StatusOwner::OtherReplica;
         if takes {
             self.known_remote = remote.map_or(self.known_remote, |remote| remote.id);
@@ -168,8 +170,13 @@ mod tests {
     const POLLS: Option<Channel> = Some(Channel::Http);
     const PING: Option<ConflictResolution> = Some(ConflictResolution::Ping(ConnectionId::new(7)));
     const NEW_UID: Option<ConflictResolution> = Some(ConflictResolution::NewUid);
-    const NEWER: RemoteSession =
-        RemoteSession { id: 1, is_older: false, is_simultaneous: false, is_connected: true, uses_websocket: true };
+    const NEWER: RemoteSession = RemoteSession {
+        id: 1,
+        is_older: false,
+        is_simultaneous: false,
+        is_connected: true,
+        transport: AgentTransport::WebSocket,
+    };
     const OLDER: RemoteSession = RemoteSession { id: 2, is_older: true, ..NEWER };
 
     fn claimed() -> StatusOwnership {
@@ -193,7 +200,7 @@ mod tests {
     #[test]
     fn older_live_session_keeps_the_agent() {
         // DUP-02, AMB-14
-        let polling = |remote| RemoteSession { uses_websocket: false, ..remote };
+        let polling = |remote| RemoteSession { transport: AgentTransport::Http, ..remote };
         for (local, remote, expected) in [
             (SOCKET, NEWER, PING),
             (SOCKET, OLDER, NEW_UID),

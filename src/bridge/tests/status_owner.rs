@@ -291,3 +291,23 @@ async fn polling_duplicate_of_a_websocket_at_another_replica_gets_a_new_uid() {
     settled(&[&a, &b]).await;
     assert_eq!(a.holder(agent.uid).0, "replica-a");
 }
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_returns_before_its_disconnect_is_written_keeps_its_uid() {
+    let (a, b) = pair();
+    let (socket, mut agent) = (b.open(), Agent::new());
+    agent.join(&socket);
+    settled(&[&a, &b]).await;
+    advance(Duration::from_secs(2)).await;
+    a.poll(&agent.report());
+    settled(&[&a]).await;
+    socket.close();
+    b.show();
+    advance(Duration::from_millis(1)).await;
+    assert_eq!(b.bridge.metrics.sessions.get(), 0, "only the writer still knows the first session");
+    let socket = b.open();
+    agent.join(&socket);
+    settled(&[&a, &b]).await;
+    assert_eq!(socket.pushed().iter().find_map(new_uid), None);
+    assert_eq!(b.holder(agent.uid), ("replica-b".into(), 3));
+}
