@@ -7,12 +7,11 @@ use opamp::reports::Attributes;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use super::{
-    agent_summary::AgentSummary,
-    labels::Labels,
-    render::{Owner, attributes},
+use super::{agent_summary::AgentSummary, labels::Labels, render::attributes};
+use crate::{
+    api::agent::{AgentStatus, ConnectionStatus},
+    kubernetes::leases::HolderIdentity,
 };
-use crate::api::agent::{AgentStatus, ConnectionStatus};
 
 /// The prefix of the labels that this operator manages.
 const LABEL_PREFIX: &str = "opamp.dev/";
@@ -108,14 +107,13 @@ impl AcknowledgedAgent {
     /// Updates the copy after the object was read. Returns its status if this process has never read the object, or if
     /// another replica's session owns the status. In the latter case, [`Self::lost_claim`] returns the number of
     /// the claim that this process had before.
-    pub(super) fn update_after_read(&mut self, stored: DynamicObject, owner: &Owner) -> Option<AgentStatus> {
+    pub(super) fn update_after_read(&mut self, stored: DynamicObject, owner: &HolderIdentity) -> Option<AgentStatus> {
         let is_first = self.resource_version.is_empty();
         let previous_epoch = self.epoch;
         self.update(stored, None);
         let status = self.read_status();
-        let is_own = status.connection.as_ref().is_none_or(|connection| {
-            connection.replica == owner.replica && connection.incarnation == owner.incarnation
-        });
+        let is_own =
+            status.connection.as_ref().is_none_or(|connection| owner.is(&connection.replica, &connection.incarnation));
         match self.claim {
             Claim::Lost { .. } => return None,
             // A replica that has seen a confirmed claim uses a higher epoch for its own claim.
@@ -203,8 +201,8 @@ impl AcknowledgedAgent {
 mod tests {
     use super::*;
 
-    fn owner() -> Owner {
-        Owner { replica: "opamp-operator-0".into(), incarnation: "second".into() }
+    fn owner() -> HolderIdentity {
+        HolderIdentity::new("opamp-operator-0", "second")
     }
 
     /// An object that this run of this replica has claimed with this epoch.

@@ -5,12 +5,12 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use jiff::Timestamp;
-use opamp::{InstanceUid, offers::OfferHash, reports::AgentRecord};
+use opamp::{InstanceUid, offers::OfferHash, reports::AgentRecord, session::SessionEnd};
 
 use crate::{
     agent_status::agent_summary::Acceptance,
     api::{
-        agent::{AgentTransport, NotStored},
+        agent::{AgentTransport, AssignedRevision, CertificateStatus, NotStored},
         identity::Identity,
     },
 };
@@ -32,7 +32,7 @@ pub struct AgentView {
     /// Whether the agent is admitted.
     pub acceptance: Acceptance,
     /// The client certificate of the agent's connection, if this operator issued it to the agent.
-    pub certificate: Option<CertificateInUse>,
+    pub certificate: Option<CertificateStatus>,
     /// The connection settings that the fleet offers to the agent.
     pub connection_settings: ConnectionSettingsView,
     /// The settings that the agent has probably applied, if it does not report the status of connection settings.
@@ -73,8 +73,6 @@ pub enum UnmatchedCause {
 pub struct FleetView {
     /// The fleet's name.
     pub name: String,
-    /// The `metadata.uid` of the fleet.
-    pub uid: String,
     /// What the fleet offers to the agent.
     pub offer: FleetOfferView,
 }
@@ -87,37 +85,17 @@ pub enum FleetOfferView {
     /// The configuration of a revision.
     Offer {
         /// The revision.
-        revision: RevisionView,
+        revision: AssignedRevision,
         /// The hash of the configuration. `None` if the revision has no configuration for this agent.
         remote_config: Option<OfferHash>,
     },
     /// Nothing: a template fails for the agent's attributes. The agent keeps its configuration.
     TemplateFailed {
         /// The revision that contains the template.
-        revision: RevisionView,
+        revision: AssignedRevision,
         /// Where the template fails, and why.
         message: String,
     },
-}
-
-/// A revision as `status.revision` shows it.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct RevisionView {
-    /// The first 10 hex digits of the revision's hash.
-    pub hash: String,
-    /// The fleet's epoch when it assigned the revision.
-    pub epoch: i64,
-}
-
-/// A certificate that was issued to the agent and that the agent has used.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct CertificateInUse {
-    /// The serial number, in hex digits.
-    pub serial: String,
-    /// When the certificate expires.
-    pub not_after: Timestamp,
-    /// When this process first saw the certificate in use.
-    pub since: Timestamp,
 }
 
 /// The connection settings that a fleet offers to an agent.
@@ -139,7 +117,7 @@ pub enum IssuedCertificateView {
     /// The settings request no certificate, the state is not known yet, or the agent cannot receive one.
     NotIssued,
     /// The agent has a valid certificate.
-    Valid(IssuedCertificate),
+    Valid(CertificateStatus),
     /// The certificate is being issued.
     Pending,
     /// An external signer must sign the certificate. The text names the signer, the object and the command.
@@ -148,17 +126,6 @@ pub enum IssuedCertificateView {
     Refused(String),
     /// The last certificate expired at this time.
     Expired(Timestamp),
-}
-
-/// A certificate that was issued to an agent.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct IssuedCertificate {
-    /// The serial number, in hex digits.
-    pub serial: String,
-    /// When the certificate expires.
-    pub not_after: Timestamp,
-    /// The name of the Secret that contains the certificate.
-    pub secret: String,
 }
 
 /// An agent's connection.
@@ -186,19 +153,8 @@ pub enum LivenessView {
         /// When the agent disconnected.
         since: Timestamp,
         /// The cause.
-        cause: DisconnectCause,
+        cause: SessionEnd,
     },
-}
-
-/// The reason why an agent is disconnected.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum DisconnectCause {
-    /// The agent sent `agent_disconnect`.
-    AgentDisconnected,
-    /// The connection was closed.
-    ConnectionClosed,
-    /// The agent sent nothing for too long.
-    HeartbeatMissing,
 }
 
 /// What the status shows of an agent's effective configuration.
@@ -245,9 +201,11 @@ impl AgentView {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
     use opamp::{capabilities::CapabilitySet, messages::AgentCapabilities as Capability, reports::Attributes};
 
     use super::*;
+    use crate::api::agent::SecretName;
 
     pub(in crate::agent_status) const MORNING: Timestamp = Timestamp::constant(1_800_000_000, 0);
 
@@ -260,11 +218,27 @@ pub(super) mod tests {
     }
 
     pub(in crate::agent_status) fn given(given: FleetOfferView) -> AssignmentView {
-        AssignmentView::Matched(FleetView { name: "edge".into(), uid: "fleet-uid".into(), offer: given })
+        AssignmentView::Matched(FleetView { name: "edge".into(), offer: given })
     }
 
-    pub(in crate::agent_status) fn revision() -> RevisionView {
-        RevisionView { hash: "3f9a1c2b07".into(), epoch: 12 }
+    /// Returns a certificate that is valid for a week and stored in this Secret.
+    pub(in crate::agent_status) fn issued_certificate(serial: &str, secret: &str) -> IssuedCertificateView {
+        let secret_ref = Some(SecretName { name: secret.into() });
+        IssuedCertificateView::Valid(CertificateStatus {
+            secret_ref,
+            in_use_since: None,
+            ..used_certificate(serial, MORNING)
+        })
+    }
+
+    /// Returns a certificate that is valid for a week and in use.
+    pub(in crate::agent_status) fn used_certificate(serial: &str, since: Timestamp) -> CertificateStatus {
+        let not_after = Time(MORNING + jiff::SignedDuration::from_hours(168));
+        CertificateStatus { serial: serial.into(), not_after, secret_ref: None, in_use_since: Some(Time(since)) }
+    }
+
+    pub(in crate::agent_status) fn revision() -> AssignedRevision {
+        AssignedRevision { hash: "3f9a1c2b07".into(), fleet_uid: "fleet-uid".into(), epoch: 12 }
     }
 
     /// Returns a connected collector of fleet `edge` that has reported only its description and capabilities.

@@ -5,12 +5,12 @@ use opamp::{
     messages::AgentCapabilities as Capability,
     offers::{OfferKind, OfferState},
     reports::AgentRecord,
+    session::SessionEnd,
     text::{ERROR_LIMIT, shorten},
 };
 
 use super::agent_view::{
-    AgentView, AssignmentView, DisconnectCause, FleetOfferView, FleetView, IssuedCertificateView, LivenessView,
-    UnmatchedCause,
+    AgentView, AssignmentView, FleetOfferView, FleetView, IssuedCertificateView, LivenessView, UnmatchedCause,
 };
 use crate::{
     agent_status::{
@@ -77,13 +77,11 @@ pub(super) fn unmatched(cause: UnmatchedCause) -> (AgentReason, String) {
 fn connected(liveness: LivenessView) -> (AgentReason, String) {
     let LivenessView::Disconnected { cause, .. } = liveness else { return (AgentReason::SessionOpen, String::new()) };
     let (reason, message) = match cause {
-        DisconnectCause::AgentDisconnected => (AgentReason::AgentDisconnected, "the agent disconnected"),
-        DisconnectCause::ConnectionClosed => {
+        SessionEnd::Goodbye | SessionEnd::Reidentified => (AgentReason::AgentDisconnected, "the agent disconnected"),
+        SessionEnd::SocketClosed => {
             (AgentReason::ConnectionClosed, "the connection was closed, and the agent has not connected again")
         }
-        DisconnectCause::HeartbeatMissing => {
-            (AgentReason::HeartbeatMissing, "the agent has not sent anything for too long")
-        }
+        SessionEnd::Silent => (AgentReason::HeartbeatMissing, "the agent has not sent anything for too long"),
     };
     (reason, message.into())
 }
@@ -127,7 +125,7 @@ fn healthy(record: &AgentRecord, previous: &[Condition]) -> (AgentReason, String
 }
 
 fn config_applied(view: &AgentView, record: &AgentRecord) -> (AgentReason, String) {
-    let AssignmentView::Matched(FleetView { name, offer, .. }) = &view.assignment else {
+    let AssignmentView::Matched(FleetView { name, offer }) = &view.assignment else {
         return (AgentReason::NotMatched, NOT_MATCHED.into());
     };
     if view.acceptance != Acceptance::Admitted {
@@ -188,10 +186,9 @@ mod tests {
     };
 
     use super::{
-        super::agent_view::tests::{capabilities, given, offered, revision, view},
+        super::agent_view::tests::{capabilities, given, issued_certificate, offered, revision, view},
         *,
     };
-    use crate::agent_status::agent_view::IssuedCertificate;
 
     fn report(hash: &[u8], state: OfferState, error: &str) -> OfferReport {
         OfferReport { hash: hash.into(), state, error: error.into(), since: Timestamp::UNIX_EPOCH }
@@ -251,8 +248,7 @@ mod tests {
 
     #[test]
     fn certificate_issued_condition_exists_only_for_requested_certificates() {
-        let (end, not_after) = (Timestamp::UNIX_EPOCH, Timestamp::UNIX_EPOCH);
-        let valid = IssuedCertificate { serial: "0a".into(), not_after, secret: "opamp-cert-1".into() };
+        let end = Timestamp::UNIX_EPOCH;
         let observed = |issued: IssuedCertificateView, acceptance| {
             let found = desired_conditions(
                 &AgentView { acceptance, issued_certificate: issued, ..view() },
@@ -263,7 +259,7 @@ mod tests {
             found.map(|finding| (finding.reason, finding.message.clone()))
         };
         for (issued, reason, message) in [
-            (IssuedCertificateView::Valid(valid), "CertificateValid", ""),
+            (issued_certificate("0a", "opamp-cert-1"), "CertificateValid", ""),
             (IssuedCertificateView::Pending, "CertificatePending", "the certificate is being issued"),
             (IssuedCertificateView::Refused("too weak".into()), "CertificateRefused", "too weak"),
             (

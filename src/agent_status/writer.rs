@@ -23,11 +23,10 @@ use super::{
     object_limit::{ObjectLimits, ObjectQuota},
     queue::{Urgency, WriteQueue, WriteScope},
     reconcile::reconcile,
-    render::Owner,
 };
 use crate::{
     api::agent::AgentStatus,
-    kubernetes::{ApiRequests, RateLimits},
+    kubernetes::{ApiRequests, RateLimits, leases::HolderIdentity},
     log_limiter::LogLimiter,
 };
 
@@ -91,7 +90,7 @@ pub(super) struct StatusWriterInner {
     pub(super) requests: ApiRequests,
     pub(super) quota: Mutex<ObjectQuota>,
     max_in_flight: usize,
-    pub(super) owner: Owner,
+    pub(super) owner: HolderIdentity,
     pub(super) own_namespace: String,
     pub(super) metrics: StatusWriterMetrics,
     pub(super) log_limiter: LogLimiter<(), ()>,
@@ -109,7 +108,7 @@ pub(super) struct WriterContext<'a> {
 impl StatusWriter {
     /// Creates a writer. It accepts changes at once and writes them when [`Self::run`] is called.
     #[must_use]
-    pub fn new(owner: Owner, own_namespace: &str, limits: WriterLimits, metrics: StatusWriterMetrics) -> Self {
+    pub fn new(owner: HolderIdentity, own_namespace: &str, limits: WriterLimits, metrics: StatusWriterMetrics) -> Self {
         Self {
             shared: Arc::new(StatusWriterInner {
                 queue: Mutex::default(),

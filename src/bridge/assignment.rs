@@ -10,9 +10,10 @@ use opamp::offers::{CertificateRequests, Offer, OfferHash};
 use crate::{
     agent_status::{
         agent_summary::RevisionSummary,
-        agent_view::{AssignmentView, FleetOfferView, FleetView, RevisionView, UnmatchedCause},
+        agent_view::{AssignmentView, FleetOfferView, FleetView, UnmatchedCause},
         queue::Urgency,
     },
+    api::agent::AssignedRevision,
     fleets::{
         Assignment, AssignmentInput, AssignmentOutcome, Catalog, FleetEntry, UnmatchedReason,
         offers::connection_settings::MemberConnectionSettings,
@@ -268,7 +269,6 @@ fn urgency(previous: Option<&Assignment>, next: &Assignment) -> Option<Urgency> 
 
 /// Returns the part of an assignment that the status shows.
 fn view(assignment: &Assignment) -> AssignmentView {
-    let revision = |hash: &RevisionHash, epoch: &i64| RevisionView { hash: hash.short(), epoch: *epoch };
     let (fleet, outcome) = match assignment {
         Assignment::Matched(fleet, outcome) => (fleet, outcome),
         Assignment::Unmatched(UnmatchedReason::DescriptionMissing) => {
@@ -277,6 +277,11 @@ fn view(assignment: &Assignment) -> AssignmentView {
         Assignment::Unmatched(UnmatchedReason::NoFleetSelects | UnmatchedReason::NotAdmitted) => {
             return AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects);
         }
+    };
+    let revision = |hash: &RevisionHash, epoch: &i64| AssignedRevision {
+        hash: hash.short(),
+        fleet_uid: fleet.uid.clone(),
+        epoch: *epoch,
     };
     let offer = match outcome {
         // The fleet's conditions report why a revision is withheld.
@@ -291,5 +296,5 @@ fn view(assignment: &Assignment) -> AssignmentView {
             FleetOfferView::TemplateFailed { revision: revision(hash, epoch), message: message.clone() }
         }
     };
-    AssignmentView::Matched(FleetView { name: fleet.name.clone(), uid: fleet.uid.clone(), offer })
+    AssignmentView::Matched(FleetView { name: fleet.name.clone(), offer })
 }

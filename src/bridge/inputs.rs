@@ -8,7 +8,7 @@ use opamp_server::ServerCertificate;
 
 use super::connection_settings::offer::SharedOffers;
 use crate::{
-    agent_status::{agent_summary::AgentSummary, render::Owner},
+    agent_status::agent_summary::AgentSummary,
     authentication::principal::Principal,
     certificates::{
         certificate_cache::certificate_to_offer,
@@ -18,6 +18,7 @@ use crate::{
         trust_store::TrustSnapshot,
     },
     fleets::{Catalog, FleetEntry},
+    kubernetes::leases::HolderIdentity,
 };
 
 /// The settings of a bridge.
@@ -26,7 +27,7 @@ pub struct BridgeSettings {
     /// The namespace for the objects of agents without a fleet.
     pub own_namespace: String,
     /// This replica and its current run.
-    pub owner: Owner,
+    pub owner: HolderIdentity,
     /// Maximum number of agents per namespace that wait for approval. Further agents get no object and must
     /// retry later.
     pub max_pending: usize,

@@ -17,8 +17,7 @@ use jiff::Timestamp;
 use opamp::session::{Channel, ConnectionId};
 
 use crate::{
-    agent_status::{agent_summary::AgentSummary, render::Owner},
-    api::agent::AgentTransport,
+    agent_status::agent_summary::AgentSummary, api::agent::AgentTransport, kubernetes::leases::HolderIdentity,
 };
 
 /// Whether this replica writes the status of one agent.
@@ -68,15 +67,13 @@ pub enum ConflictResolution {
 }
 
 /// Returns whether the current run of this replica wrote the status of an object.
-pub fn is_written_by(object: &AgentSummary, owner: &Owner) -> bool {
-    object.connection.as_ref().is_some_and(|connection| {
-        *connection.replica == *owner.replica && *connection.incarnation == *owner.incarnation
-    })
+pub fn is_written_by(object: &AgentSummary, owner: &HolderIdentity) -> bool {
+    object.connection.as_ref().is_some_and(|connection| owner.is(&connection.replica, &connection.incarnation))
 }
 
 impl RemoteSession {
     /// Returns the remote session that wrote the status of an object. The local session began at `local_since`.
-    pub fn of(object: &AgentSummary, owner: &Owner, local_since: Timestamp) -> Option<Self> {
+    pub fn of(object: &AgentSummary, owner: &HolderIdentity, local_since: Timestamp) -> Option<Self> {
         let remote = object.connection.as_ref().filter(|_| !is_written_by(object, owner))?;
         let id = (&remote.replica, &remote.incarnation, remote.epoch, remote.since.as_second());
         Some(Self {

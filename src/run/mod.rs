@@ -233,7 +233,8 @@ impl ServingParts {
         let (client, scope) = (&settings.client, &settings.scope);
         let (agents, trust, certificates) = (AgentCache::new(scope), TrustStore::new(), CertificateCache::new(scope));
         let writer_metrics = WriterMetrics::register(registry);
-        let writer = StatusWriter::new(settings.owner(), &settings.namespace, settings.writer_limits(), writer_metrics);
+        let writer =
+            StatusWriter::new(settings.holder.clone(), &settings.namespace, settings.writer_limits(), writer_metrics);
         let metrics = registry.sub_registry_with_prefix(PREFIX);
         let catalog_metrics = fleets::fleet_watch::CatalogMetrics::register(metrics);
         let (fleet_watcher, catalog) =

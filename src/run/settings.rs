@@ -9,7 +9,7 @@ use prometheus_client::{metrics::gauge::ConstGauge, registry::Registry};
 
 use super::namespace_check::forbidden_namespaces;
 use crate::{
-    agent_status::{object_limit::ObjectLimits, render::Owner, writer::WriterLimits},
+    agent_status::{object_limit::ObjectLimits, writer::WriterLimits},
     bridge,
     certificates::server_names::server_names,
     command_line::{RunArguments, anonymous_namespaces, replica_name},
@@ -160,17 +160,12 @@ impl OperatorSettings {
         }
     }
 
-    /// Returns the owner of the status of agents that are connected to this replica.
-    pub fn owner(&self) -> Owner {
-        Owner { replica: self.holder.replica.clone(), incarnation: self.holder.incarnation.clone() }
-    }
-
     /// Returns the settings of the bridge.
     pub fn bridge(&self) -> bridge::BridgeSettings {
         let given = &self.arguments.limits;
         bridge::BridgeSettings {
             own_namespace: self.namespace.clone(),
-            owner: self.owner(),
+            owner: self.holder.clone(),
             max_pending: given.max_pending_agents,
             // One session for each connection, and as many for agents that have just disconnected.
             max_sessions: given.max_connections.saturating_mul(2),

@@ -1,7 +1,6 @@
 //! The parts of an agent's status about its connection settings and its certificate.
 
 use jiff::Timestamp;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use opamp::{
     messages::AgentCapabilities as Capability,
     offers::OfferKind,
@@ -15,7 +14,7 @@ use crate::{
         agent_view::{AgentView, ConnectionSettingsView, IssuedCertificateView},
         encoding,
     },
-    api::agent::{AgentConnectionSettings, AgentStatus, CertificateStatus, SecretName},
+    api::agent::{AgentConnectionSettings, AgentStatus, CertificateStatus},
 };
 
 /// Returns the offered settings and their result.
@@ -64,44 +63,25 @@ fn offered(view: &AgentView, record: &AgentRecord, previous: Option<String>) -> 
 pub(super) fn certificate(view: &AgentView, previous: &AgentStatus, now: Timestamp) -> Option<CertificateStatus> {
     let previous = previous.certificate.as_ref();
     let issued = if let IssuedCertificateView::Valid(issued) = &view.issued_certificate { Some(issued) } else { None };
-    let secret_of = |serial: &str| {
-        let issued = issued.filter(|issued| issued.serial == serial);
-        issued.map(|issued| SecretName { name: issued.secret.clone() })
-    };
-    if let Some(used) = &view.certificate {
-        let same = previous.filter(|previous| previous.serial == used.serial);
-        return Some(CertificateStatus {
-            serial: used.serial.clone(),
-            not_after: Time(used.not_after),
-            secret_ref: secret_of(&used.serial).or_else(|| same.and_then(|previous| previous.secret_ref.clone())),
-            in_use_since: same.and_then(|previous| previous.in_use_since.clone()).or(Some(Time(used.since))),
-        });
+    let exclusive = previous.filter(|previous| previous.in_use_since.is_some() && now < previous.not_after.0);
+    let Some(mut used) = view.certificate.as_ref().or(exclusive).cloned() else { return issued.or(previous).cloned() };
+    // The connection shows neither the Secret nor a use before this session.
+    for known in [previous, issued].into_iter().flatten().filter(|known| known.serial == used.serial) {
+        used.secret_ref = known.secret_ref.clone().or(used.secret_ref);
+        used.in_use_since = known.in_use_since.clone().or(used.in_use_since);
     }
-    let is_exclusive = |previous: &&CertificateStatus| previous.in_use_since.is_some() && now < previous.not_after.0;
-    if let Some(exclusive) = previous.filter(is_exclusive) {
-        let secret_ref = secret_of(&exclusive.serial).or_else(|| exclusive.secret_ref.clone());
-        return Some(CertificateStatus { secret_ref, ..exclusive.clone() });
-    }
-    let given = issued.map(|issued| CertificateStatus {
-        serial: issued.serial.clone(),
-        not_after: Time(issued.not_after),
-        secret_ref: Some(SecretName { name: issued.secret.clone() }),
-        in_use_since: None,
-    });
-    given.or_else(|| previous.cloned())
+    Some(used)
 }
 
 #[cfg(test)]
 mod tests {
     use jiff::ToSpan as _;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
     use opamp::offers::{FailedOffer, OfferHash, OfferReport, OfferState};
 
     use super::*;
     use crate::{
-        agent_status::agent_view::{
-            CertificateInUse, IssuedCertificate,
-            tests::{MORNING, capabilities, view},
-        },
+        agent_status::agent_view::tests::{MORNING, capabilities, issued_certificate, used_certificate, view},
         api::agent::FailedConfigStatus,
     };
 
@@ -176,17 +156,8 @@ mod tests {
 
     #[test]
     fn status_shows_current_certificate_until_the_next_one_is_in_use() {
-        let issued = |serial: &str| {
-            let not_after = MORNING + 168.hours();
-            IssuedCertificateView::Valid(IssuedCertificate {
-                serial: serial.into(),
-                not_after,
-                secret: format!("secret-{serial}"),
-            })
-        };
-        let used = |serial: &str| {
-            Some(CertificateInUse { serial: serial.into(), not_after: MORNING + 168.hours(), since: MORNING })
-        };
+        let issued = |serial: &str| issued_certificate(serial, &format!("secret-{serial}"));
+        let used = |serial: &str| Some(used_certificate(serial, MORNING));
         let observed = |view: &AgentView, earlier: Option<CertificateStatus>, now| {
             let previous = AgentStatus { certificate: earlier, ..AgentStatus::default() };
             certificate(view, &previous, now)

@@ -31,6 +31,7 @@ use crate::{
         },
         condition::{ConditionStatus, ConditionType, merge},
     },
+    kubernetes::leases::HolderIdentity,
 };
 
 /// The maximum length in bytes of an error whose complete text is elsewhere in the status, mostly in a condition.
@@ -46,22 +47,13 @@ const CUSTOM_CAPABILITIES_LIMIT: usize = 16;
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp<'a> {
     /// The replica that claims the status.
-    pub owner: &'a Owner,
+    pub owner: &'a HolderIdentity,
     /// The epoch of the claim.
     pub epoch: i64,
     /// The `metadata.generation` of the object.
     pub generation: i64,
     /// The current time.
     pub now: Timestamp,
-}
-
-/// A replica and one run of its process.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Owner {
-    /// The name of the replica.
-    pub replica: String,
-    /// A random identifier, new with each start.
-    pub incarnation: String,
 }
 
 /// Returns the status of an agent. If the agent can report a part but has not reported it to this process yet, the part
@@ -118,7 +110,7 @@ fn revision(fleet: &FleetView) -> Option<AssignedRevision> {
     match &fleet.offer {
         FleetOfferView::NoRevision => None,
         FleetOfferView::Offer { revision, .. } | FleetOfferView::TemplateFailed { revision, .. } => {
-            Some(AssignedRevision { hash: revision.hash.clone(), fleet_uid: fleet.uid.clone(), epoch: revision.epoch })
+            Some(revision.clone())
         }
     }
 }

@@ -3,18 +3,18 @@ use opamp::{
     capabilities::CapabilitySet,
     offers::{OfferHash, OfferKind, OfferReport, OfferState, OfferStatus, PerKind},
     reports::{ComponentsSummary, EffectiveConfigSummary, UnhealthyComponent},
+    session::SessionEnd,
 };
 
 use super::{
-    super::agent_view::tests::{MORNING, capabilities, given, offered, revision, view},
+    super::agent_view::tests::{
+        MORNING, capabilities, given, issued_certificate, offered, revision, used_certificate, view,
+    },
     *,
 };
 use crate::{
     agent_status::{
-        agent_view::{
-            AssignmentView, CertificateInUse, ConnectionSettingsView, DisconnectCause, IssuedCertificate,
-            IssuedCertificateView, UnmatchedCause,
-        },
+        agent_view::{AssignmentView, ConnectionSettingsView, UnmatchedCause},
         from_status::record_from_status,
         merge_patch::difference,
     },
@@ -24,11 +24,11 @@ use crate::{
     },
 };
 
-fn owner() -> Owner {
-    Owner { replica: "opamp-operator-0".into(), incarnation: "a1b2c3d4e5".into() }
+fn owner() -> HolderIdentity {
+    HolderIdentity::new("opamp-operator-0", "a1b2c3d4e5")
 }
 
-fn at(now: Timestamp, owner: &Owner) -> Stamp<'_> {
+fn at(now: Timestamp, owner: &HolderIdentity) -> Stamp<'_> {
     Stamp { owner, epoch: 3, generation: 1, now }
 }
 
@@ -126,10 +126,7 @@ fn restarted_operator_keeps_the_full_configuration_error() {
 
 #[test]
 fn in_use_since_is_the_first_use_of_the_current_certificate() {
-    let used = |serial: &str, since| {
-        let not_after = MORNING + 168.hours();
-        AgentView { certificate: Some(CertificateInUse { serial: serial.into(), not_after, since }), ..view() }
-    };
+    let used = |serial: &str, since| AgentView { certificate: Some(used_certificate(serial, since)), ..view() };
     let observed = |status: &AgentStatus| {
         let certificate = status.certificate.clone().expect("a certificate");
         (certificate.serial, certificate.in_use_since, certificate.secret_ref.map(|secret| secret.name))
@@ -239,7 +236,7 @@ fn connected_condition_changes_at_the_time_of_disconnection() {
     let before = rendered(&view(), &AgentStatus::default());
     let mut view = view();
     let went = MORNING + 10.minutes();
-    view.connection.liveness = LivenessView::Disconnected { since: went, cause: DisconnectCause::HeartbeatMissing };
+    view.connection.liveness = LivenessView::Disconnected { since: went, cause: SessionEnd::Silent };
     let owner = owner();
     let after = render(&view, &before, at(went + 5.minutes(), &owner));
     let connected = find(&after.conditions, ConditionType::Connected).expect("the condition");
@@ -288,11 +285,8 @@ fn agent_object_with_settings_and_certificate_stays_below_4_kib() {
     });
     let settings = OfferHash::of(b"settings");
     agent.connection_settings = ConnectionSettingsView::Offered(settings);
-    agent.issued_certificate = IssuedCertificateView::Valid(IssuedCertificate {
-        serial: "ab".repeat(16),
-        not_after: MORNING + 168.hours(),
-        secret: format!("opamp-cert-{}-{}", agent.uid, "ab".repeat(8)),
-    });
+    agent.issued_certificate =
+        issued_certificate(&"ab".repeat(16), &format!("opamp-cert-{}-{}", agent.uid, "ab".repeat(8)));
     let bits = [Capability::AcceptsOpAmpConnectionSettings, Capability::ReportsConnectionSettingsStatus];
     let more = capabilities(&bits).bits();
     agent.record.capabilities = CapabilitySet::from_bits(agent.record.capabilities.bits() | more);
@@ -302,8 +296,7 @@ fn agent_object_with_settings_and_certificate_stays_below_4_kib() {
         error: String::new(),
         since: MORNING,
     }));
-    let not_after = MORNING + 168.hours();
-    agent.certificate = Some(CertificateInUse { serial: "ab".repeat(16), not_after, since: MORNING });
+    agent.certificate = Some(used_certificate(&"ab".repeat(16), MORNING));
     let size = serde_json::to_vec(&rendered(&agent, &AgentStatus::default())).expect("JSON").len();
     assert!(size + 600 < 4_096, "{size} bytes, and the metadata");
 }
@@ -321,9 +314,8 @@ fn effective_config_secret_ref_stays_until_configuration_or_fleet_changes() {
     let kept = Some("opamp-effective-1".to_owned());
     assert_eq!(named(&before), (kept.clone(), None));
     let summary = |hash| Some(EffectiveConfigSummary { hash: [hash; 32], size: 5_120 });
-    let fleet = |name: &str| {
-        AssignmentView::Matched(FleetView { name: name.into(), uid: "uid".into(), offer: FleetOfferView::NoRevision })
-    };
+    let fleet =
+        |name: &str| AssignmentView::Matched(FleetView { name: name.into(), offer: FleetOfferView::NoRevision });
     let unknown = EffectiveConfigTextView::Unknown;
     for (case, text, reported, assignment, expected) in [
         ("a restarted operator", unknown.clone(), None, fleet("edge"), (kept.clone(), None)),

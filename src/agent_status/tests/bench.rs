@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use opamp::InstanceUid;
+use opamp::{InstanceUid, session::SessionEnd};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -10,13 +10,13 @@ use super::api_server::ApiServer;
 use crate::{
     agent_status::{
         agent_cache::AgentCache,
-        agent_view::{self, AgentView, DisconnectCause, LivenessView, tests::MORNING},
+        agent_view::{self, AgentView, LivenessView, tests::MORNING},
         metrics::StatusWriterMetrics,
         queue::Urgency,
-        render::Owner,
         writer::{AgentViews, StatusWriter, WriterLimits},
     },
     api::agent::AgentStatus,
+    kubernetes::leases::HolderIdentity,
 };
 
 /// A call of [`AgentViews`].
@@ -68,7 +68,7 @@ impl TestWriter {
     /// time.
     pub(super) fn start(server: ApiServer, limits: WriterLimits) -> Self {
         let cache = AgentCache::with_agents(server.list());
-        let owner = Owner { replica: "opamp-operator-0".into(), incarnation: "first".into() };
+        let owner = HolderIdentity::new("opamp-operator-0", "first");
         let writer = StatusWriter::new(owner, "opamp-system", limits, StatusWriterMetrics::default());
         let views = Arc::new(Views::default());
         tokio::spawn(writer.clone().run(server.client(), cache.clone(), Arc::clone(&views) as Arc<dyn AgentViews>));
@@ -86,8 +86,7 @@ impl TestWriter {
 
     pub(super) fn disconnect(&self, uid: InstanceUid) {
         self.change(uid, |view| {
-            view.connection.liveness =
-                LivenessView::Disconnected { since: MORNING, cause: DisconnectCause::ConnectionClosed };
+            view.connection.liveness = LivenessView::Disconnected { since: MORNING, cause: SessionEnd::SocketClosed };
         });
     }
 

@@ -30,12 +30,12 @@ use super::{
 use crate::{
     agent_status::{
         agent_summary::{Acceptance, AgentSummary, RevisionSummary},
-        render::Owner,
         retention::valid_object,
     },
     authentication::{audit::AccessOutcome, principal::Principal},
     certificates::{csr::CertificateRequest, key::KeyId},
     fleets::FleetEntry,
+    kubernetes::leases::HolderIdentity,
 };
 
 /// The state of one agent at this replica. Rare parts are boxed, because a replica has ten thousand of these.
@@ -219,14 +219,14 @@ impl AgentState {
 
     /// Returns whether the session can be dropped. The session of a disconnected agent is kept for a while, because it
     /// avoids a full report when the agent returns (STS-02). It is not needed if the agent uses another replica by now.
-    pub fn may_be_dropped(&self, kept_for: Duration, owner: &Owner, now: Now) -> bool {
+    pub fn may_be_dropped(&self, kept_for: Duration, owner: &HolderIdentity, now: Now) -> bool {
         let is_obsolete = matches!(self.status.owner, StatusOwner::Released(since)
             if since + kept_for <= now.instant || self.remote_session(owner).is_some());
         self.session.is_removable(now) && (is_obsolete || self.session.presence().is_none())
     }
 
     /// Returns the remote session that was the last to write the agent's object.
-    pub fn remote_session(&self, owner: &Owner) -> Option<RemoteSession> {
+    pub fn remote_session(&self, owner: &HolderIdentity) -> Option<RemoteSession> {
         RemoteSession::of(self.object.as_ref()?, owner, self.session.presence()?.since)
     }
 }

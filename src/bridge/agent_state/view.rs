@@ -1,22 +1,20 @@
 //! The view of an agent from which the writer renders its status.
 
 use jiff::Timestamp;
-use opamp::{
-    offers::OfferKind,
-    session::{Presence, SessionEnd},
-};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use opamp::{offers::OfferKind, session::Presence};
 
 use super::AgentState;
 use crate::{
     agent_status::{
         agent_summary::Acceptance,
         agent_view::{
-            AgentView, AssignmentView, CertificateInUse, ConnectionSettingsView, ConnectionView, DisconnectCause,
-            FleetOfferView, FleetView, IssuedCertificateView, LivenessView, UnmatchedCause,
+            AgentView, AssignmentView, ConnectionSettingsView, ConnectionView, FleetOfferView, FleetView,
+            IssuedCertificateView, LivenessView, UnmatchedCause,
         },
         encoding::hex,
     },
-    api::agent::AgentTransport,
+    api::agent::{AgentTransport, CertificateStatus},
     authentication::principal::Proof,
     bridge::{
         assignment::DesiredConnectionSettings, client::AgentClient, connection_settings::AgentSettings,
@@ -58,11 +56,16 @@ impl AgentState {
     }
 
     /// Returns the client certificate of the agent's connection, if it was issued to this agent.
-    fn certificate_in_use(&self) -> Option<CertificateInUse> {
+    fn certificate_in_use(&self) -> Option<CertificateStatus> {
         let (principal, since) = (self.principal()?, self.session.presence()?.since);
         let Proof::Certificate { serial, .. } = &principal.proof else { return None };
         let not_after = principal.expires.filter(|_| principal.identity.issued_to() == Some(self.session.uid()))?;
-        Some(CertificateInUse { serial: hex(serial), not_after, since })
+        Some(CertificateStatus {
+            serial: hex(serial),
+            not_after: Time(not_after),
+            secret_ref: None,
+            in_use_since: Some(Time(since)),
+        })
     }
 
     /// Returns the assignment to show, and the namespace of the agent's object, if it belongs to a certain one. If the
@@ -98,20 +101,12 @@ fn without_offer(shown: AssignmentView) -> AssignmentView {
 }
 
 fn connection_view(client: &AgentClient, presence: &Presence) -> ConnectionView {
-    let disconnected = |(since, how)| LivenessView::Disconnected { since, cause: disconnect_cause(how) };
+    let disconnected = |(since, cause)| LivenessView::Disconnected { since, cause };
     ConnectionView {
         transport: presence.channel.socket().map_or(AgentTransport::Http, |_| AgentTransport::WebSocket),
         identity: client.principal.identity.clone(),
         remote_address: client.connection.remote,
         since: presence.since,
         liveness: presence.end.map_or(LivenessView::Connected, disconnected),
-    }
-}
-
-fn disconnect_cause(how: SessionEnd) -> DisconnectCause {
-    match how {
-        SessionEnd::Goodbye | SessionEnd::Reidentified => DisconnectCause::AgentDisconnected,
-        SessionEnd::SocketClosed => DisconnectCause::ConnectionClosed,
-        SessionEnd::Silent => DisconnectCause::HeartbeatMissing,
     }
 }

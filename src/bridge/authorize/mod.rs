@@ -14,13 +14,11 @@ use super::{
     status_owner::is_written_by,
 };
 use crate::{
-    agent_status::{
-        agent_summary::{Acceptance, AgentSummary},
-        render::Owner,
-    },
+    agent_status::agent_summary::{Acceptance, AgentSummary},
     api::{agent::Access, enrollment::Approval, identity::Identity},
     authentication::principal::Principal,
     fleets::{Catalog, EnrollingClient, FleetEntry},
+    kubernetes::leases::HolderIdentity,
 };
 
 /// How long an agent with a new instance UID may use the certificate for its previous one. It requests its own
@@ -44,7 +42,7 @@ pub struct AuthorizationRequest<'a> {
     /// The previous instance UID of the agent to which this one was assigned.
     pub previous_uid: Option<InstanceUid>,
     /// This replica and its current run.
-    pub owner: &'a Owner,
+    pub owner: &'a HolderIdentity,
     /// The operator's own namespace.
     pub own_namespace: &'a str,
     pub catalog: &'a Catalog,
@@ -179,7 +177,12 @@ pub fn is_gateway(identity: &Identity, catalog: &Catalog) -> bool {
 
 /// Returns whether another replica assigned the instance UID to this client and has written the agent's status since.
 /// Ignores a status that this replica wrote, because the certificate may have belonged to a gateway at that time.
-pub fn is_renamed_elsewhere(identity: &Identity, objects: &[Arc<AgentSummary>], owner: &Owner, now: Timestamp) -> bool {
+pub fn is_renamed_elsewhere(
+    identity: &Identity,
+    objects: &[Arc<AgentSummary>],
+    owner: &HolderIdentity,
+    now: Timestamp,
+) -> bool {
     let grace = SignedDuration::try_from(PREVIOUS_CERTIFICATE_GRACE).unwrap_or_default();
     let is_recent = |created: Timestamp| now.duration_since(created) < grace;
     objects.iter().any(|object| {

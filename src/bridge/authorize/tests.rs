@@ -126,8 +126,8 @@ fn decision_with(
 }
 
 /// Returns another replica than the one that wrote the objects of these tests.
-fn owner() -> Owner {
-    Owner { replica: "replica-1".into(), incarnation: "1".into() }
+fn owner() -> HolderIdentity {
+    HolderIdentity::new("replica-1", "1")
 }
 
 fn own_certificate() -> String {

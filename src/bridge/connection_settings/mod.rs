@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use opamp::{
     messages::AgentCapabilities as Capability,
     offers::{EncodedOffer, connection_settings::Recipient},
@@ -18,8 +19,9 @@ use super::inputs::AgentInputs;
 use crate::{
     agent_status::{
         agent_summary::Acceptance,
-        agent_view::{ConnectionSettingsView, IssuedCertificate, IssuedCertificateView},
+        agent_view::{ConnectionSettingsView, IssuedCertificateView},
     },
+    api::agent::{CertificateStatus, SecretName},
     fleets::{FleetEntry, offers::connection_settings::MemberConnectionSettings},
     revisions::connection_settings::FrozenCertificate,
 };
@@ -94,10 +96,11 @@ fn next_certificate_change(fleet: &FleetEntry, inputs: &AgentInputs<'_>) -> Opti
 /// it neither accepts connection settings nor has requested a certificate.
 fn issued_view(fleet: &FleetEntry, recipient: Recipient, inputs: &AgentInputs<'_>) -> IssuedCertificateView {
     if let Some((certificate, bundle)) = inputs.certificate_to_offer(fleet) {
-        return IssuedCertificateView::Valid(IssuedCertificate {
+        return IssuedCertificateView::Valid(CertificateStatus {
             serial: bundle.certificate.serial.to_string(),
-            not_after: bundle.certificate.not_after,
-            secret: certificate.key.name.clone(),
+            not_after: Time(bundle.certificate.not_after),
+            secret_ref: Some(SecretName { name: certificate.key.name.clone() }),
+            in_use_since: None,
         });
     }
     if let Some(due) = inputs.certificates_of(fleet).find(|certificate| certificate.needs_answer()) {

@@ -33,7 +33,6 @@ use crate::{
     agent_status::{
         agent_cache::AgentCache,
         metrics::StatusWriterMetrics as WriterMetrics,
-        render::Owner,
         tests::api_server::ApiServer,
         writer::{AgentViews, StatusWriter, WriterLimits},
     },
@@ -47,7 +46,7 @@ use crate::{
     certificates::certificate_cache::CertificateCache,
     effective_configs::Store,
     fleets::{AnonymousNamespaces, CatalogHandle, FleetEntry, Policy},
-    kubernetes::Scope,
+    kubernetes::{Scope, leases::HolderIdentity},
     revisions::revision::SecretContent,
 };
 
@@ -93,7 +92,7 @@ impl Replica {
     }
 
     fn start(server: ApiServer, owner: (&str, &str), fleets: Vec<FleetEntry>, max_sessions: usize) -> Self {
-        let owner = Owner { replica: owner.0.into(), incarnation: owner.1.into() };
+        let owner = HolderIdentity::new(owner.0, owner.1);
         let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered };
         let catalog = CatalogHandle::fixed(fleets.into_iter().map(Arc::new).collect(), policy);
         let index = AgentCache::with_agents(server.list());

@@ -24,7 +24,6 @@ use crate::{
         agent_cache::AgentCache,
         agent_view::{EffectiveConfigTextView, EffectiveConfigView},
         metrics::StatusWriterMetrics as WriterMetrics,
-        render::Owner,
         writer::{AgentViews as _, StatusWriter, WriterLimits},
     },
     api::{agent::NotStored, agent_fleet::AgentFleet},
@@ -33,7 +32,7 @@ use crate::{
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
     effective_configs::{EffectiveConfigStorageResult, Store, StoreObserver as _},
     fleets::{AnonymousNamespaces, CatalogHandle, FleetEntry, Policy, fleet::Offering},
-    kubernetes::{ObjectKey, Scope},
+    kubernetes::{ObjectKey, Scope, leases::HolderIdentity},
     revisions::revision::SecretContent,
 };
 
@@ -54,7 +53,7 @@ impl Bench {
     fn start(detail: &str) -> Self {
         let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered };
         let catalog = CatalogHandle::fixed(vec![fleet(detail)], policy);
-        let owner = Owner { replica: "replica-0".into(), incarnation: "1111111111".into() };
+        let owner = HolderIdentity::new("replica-0", "1111111111");
         let writer =
             StatusWriter::new(owner.clone(), "opamp-system", WriterLimits::default(), WriterMetrics::default());
         let texts = Store::new(Scope::All, writer.requests());

@@ -24,6 +24,12 @@ impl HolderIdentity {
         Self::new(replica, &format!("{:010x}", rand::random::<u64>() >> 24))
     }
 
+    /// Returns whether this is the given incarnation of the given replica.
+    #[must_use]
+    pub fn is(&self, replica: &str, incarnation: &str) -> bool {
+        self.replica == replica && self.incarnation == incarnation
+    }
+
     /// Reads the field `holderIdentity`. Returns `None` if it is not in the format that this type writes.
     #[must_use]
     pub fn parse(identity: &str) -> Option<Self> {
