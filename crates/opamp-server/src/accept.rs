@@ -35,7 +35,8 @@ async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, 
         let peer = Peer { address, protection: Protection::Plain, certificates: None };
         return http::serve(stream, peer, certificate_header, slot, shared).await;
     };
-    let Some(stream) = accept_tls(stream, address, tls, &shared).await else { return };
+    // Boxed, because the task would otherwise keep the memory of the handshake, even without TLS.
+    let Some(stream) = Box::pin(accept_tls(stream, address, tls, &shared)).await else { return };
     let certificates = match certificate_header {
         CertificateHeader::Ignored => stream.certificates(),
         // These certificates belong to the proxy.
@@ -85,4 +86,20 @@ async fn accept_tls<S: Stream>(
         linger(&mut rest, shared.limits.close_timeout).await;
     }
     protected
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Limits,
+        tests::{Harness, peer},
+    };
+
+    #[test]
+    fn task_of_an_http_connection_is_small() {
+        let shared = Harness::new(Limits::default()).shared;
+        let task = serve(tokio::io::duplex(1).0, peer().address, shared.limiter.slot(), shared);
+        assert!(size_of_val(&task) < 2_000, "{} bytes", size_of_val(&task));
+    }
 }
