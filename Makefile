@@ -74,7 +74,7 @@ integration: controlplane ## Run tests with a real API server (OPAMP_TEST_KUBECO
 e2e: controlplane $(E2E_OPERATOR) ## Run end-to-end tests with real agents, about 15 minutes (TEST=name: only these tests)
 	tests/controlplane/certmanager.sh > /dev/null
 	clients=$$(tests/e2e/clients.sh) && eval "$$clients" && \
-	  OPAMP_OPERATOR_BIN='$(abspath $(E2E_OPERATOR))' cargo test --locked --test e2e -- --nocapture --test-threads 8 $(TEST)
+	  OPAMP_OPERATOR_BIN='$(abspath $(E2E_OPERATOR))' cargo test --locked --test e2e -- --nocapture --test-threads 200 $(TEST)
 
 .PHONY: bench
 bench: controlplane $(E2E_OPERATOR) ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, five minutes)

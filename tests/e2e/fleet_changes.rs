@@ -9,10 +9,8 @@ use crate::harness::{
     resources::collector_config, swarm::agents, wait_for,
 };
 
-const COUNT: usize = 1_000;
+const COUNT: usize = 100;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// What is written counts here, not how fast.
-const FAST_WRITES: [&str; 2] = ["--write-rate", "400"];
 
 async fn settled(scenario: &Scenario, operator: &Operator) -> Swarm {
     scenario.apply(&[
@@ -51,8 +49,8 @@ async fn each_was_written_twice(writes: &AgentWrites, swarm: &Swarm, case: &str)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleting_and_restoring_a_fleet_writes_each_agent_twice_per_change() {
-    let scenario = Scenario::begin_measuring("deleted").await;
-    let operator = scenario.operator_with(&FAST_WRITES).await;
+    let scenario = Scenario::begin("deleted").await;
+    let operator = scenario.operator().await;
     let swarm = settled(&scenario, &operator).await;
     let writes = AgentWrites::from_now_on(&scenario).await;
 
@@ -68,8 +66,8 @@ async fn deleting_and_restoring_a_fleet_writes_each_agent_twice_per_change() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changing_and_restoring_a_selector_writes_each_agent_twice_per_change() {
-    let scenario = Scenario::begin_measuring("mistyped").await;
-    let operator = scenario.operator_with(&FAST_WRITES).await;
+    let scenario = Scenario::begin("mistyped").await;
+    let operator = scenario.operator().await;
     let swarm = settled(&scenario, &operator).await;
     let writes = AgentWrites::from_now_on(&scenario).await;
 

@@ -39,52 +39,41 @@ async fn wait_until_reported(scenario: &Scenario, swarm: &Swarm, limit: Duration
     scenario.fleet_counts("edge", &[("upToDate", COUNT), ("connected", COUNT), ("failed", 0)], limit).await;
 }
 
+/// One test for three promises, because the idle time also refills the write budget that the setup has used.
 #[tokio::test(flavor = "multi_thread")]
-async fn thousand_agents_apply_a_change_and_their_status_follows_in_time() {
-    let scenario = Scenario::begin_measuring("thousand").await;
-    let operator = scenario.operator().await;
+async fn thousand_agents_cause_no_writes_while_idle_and_apply_changes_in_time() {
+    let mut scenario = Scenario::begin_measuring("thousand").await;
+    let mut operator = scenario.operator().await;
     let swarm = settled(&scenario, &operator).await;
-    operator.has_its_write_budget(TIMEOUT).await;
+    assert_no_writes_while_idle(&mut scenario, &mut operator, &swarm).await;
 
     let began = Instant::now();
     offer(&scenario, "version two");
     swarm.all(Reached::running("version two"), LIMIT).await;
     let applied = began.elapsed();
     wait_until_reported(&scenario, &swarm, LIMIT).await;
-    let told = began.elapsed();
-    println!("1,000 agents: applied after {applied:.1?}, all status written after {told:.1?}");
-    assert!(told < LIMIT, "it took {told:?}");
-}
+    let reported = began.elapsed();
+    println!("1,000 agents: applied after {applied:.1?}, all status written after {reported:.1?}");
+    assert!(reported < LIMIT, "it took {reported:?}");
 
-#[tokio::test(flavor = "multi_thread")]
-async fn restarted_operator_finishes_a_rollout_within_30_seconds() {
-    let scenario = Scenario::begin_measuring("killed").await;
-    let operator = scenario.operator().await;
-    let swarm = settled(&scenario, &operator).await;
-    operator.has_its_write_budget(TIMEOUT).await;
-
-    offer(&scenario, "version two");
-    swarm.at_least(COUNT / 10, Reached::running("version two"), LIMIT).await;
+    offer(&scenario, "version three");
+    swarm.at_least(COUNT / 10, Reached::running("version three"), LIMIT).await;
     let operator = operator.kill_and_restart().await;
-    swarm.all(Reached::running("version two"), LIMIT).await;
+    swarm.all(Reached::running("version three"), LIMIT).await;
     wait_until_reported(&scenario, &swarm, LIMIT).await;
-    let told = operator.ready_at.elapsed();
-    println!("killed in the middle: all status written {told:.1?} after the new one was ready");
-    assert!(told < LIMIT, "it took {told:?}");
+    let reported = operator.ready_at.elapsed();
+    println!("killed during a change: all status written {reported:.1?} after the next process was ready");
+    assert!(reported < LIMIT, "it took {reported:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn thousand_idle_agents_cause_no_writes() {
-    let scenario = Scenario::begin_measuring("idle").await;
-    let mut operator = scenario.operator().await;
-    let swarm = settled(&scenario, &operator).await;
+async fn assert_no_writes_while_idle(scenario: &mut Scenario, operator: &mut Operator, swarm: &Swarm) {
     let heartbeats = operator.metric("opamp_operator_messages_received_total").await;
 
-    let before = everything_but_leases(&scenario).await;
+    let before = everything_but_leases(scenario).await;
     let (began, used) = (Instant::now(), processor_seconds(operator.pid()));
-    operator.runs_for(Duration::from_secs(120)).await;
+    scenario.aside(operator.runs_for(Duration::from_secs(120))).await;
     let (idle, used) = (began.elapsed().as_secs_f64(), processor_seconds(operator.pid()) - used);
-    let after = everything_but_leases(&scenario).await;
+    let after = everything_but_leases(scenario).await;
 
     let changed: Vec<_> = after.iter().filter(|(object, version)| before.get(*object) != Some(version)).collect();
     assert!(changed.is_empty(), "{} objects changed, among them {:?}", changed.len(), changed.first());
@@ -93,7 +82,7 @@ async fn thousand_idle_agents_cause_no_writes() {
     println!("idle: {heartbeats} heartbeats in {idle:.0} s, {:.0} µs of processor time each", used / heartbeats * 1e6);
     assert!(heartbeats >= 20_000.0, "1,000 agents sent a heartbeat every 5 s: {heartbeats}");
     assert_eq!(swarm.summary().await.offers, COUNT);
-    assert_every_watch_is_young(&operator).await;
+    assert_every_watch_is_young(operator).await;
 }
 
 /// Watches are reopened every 30 s. The age of an unrecognised watch would only grow.

@@ -211,16 +211,6 @@ impl Operator {
         .await;
     }
 
-    /// Waits until the write budget is full, so that a measurement does not depend on earlier writes.
-    pub async fn has_its_write_budget(&self, limit: Duration) {
-        let burst = 2_000.0; // the default of --write-burst
-        wait_for("the write budget is full", limit, async || {
-            let level = self.metric("opamp_operator_agent_write_budget").await;
-            if level >= burst { Ok(()) } else { Err(format!("it is {level}")) }
-        })
-        .await;
-    }
-
     /// Its resident memory in bytes.
     pub fn memory(&self) -> u64 {
         system::resident_memory(self.pid())

@@ -29,7 +29,8 @@ use super::{
 /// Maximum number of concurrent tests. Most of them wait most of the time, but the machine has few cores.
 const PLACES: u32 = 4;
 static FREE_PLACES: Semaphore = Semaphore::const_new(PLACES as usize);
-/// The queue of tests that have not begun. At most one of them is ahead of a test that continues.
+/// The queue of tests that need one place. Tests that need all places pass it and run in a row, because each switch
+/// to them leaves places empty until the slowest running test has ended.
 static QUEUE: Mutex<()> = Mutex::const_new(());
 
 /// The environment of one test. It begins when a place is free, and is deleted after the test.
@@ -56,7 +57,7 @@ struct Places {
 
 impl Places {
     async fn take(count: u32) -> Self {
-        let _turn = QUEUE.lock().await;
+        let _turn = if count < PLACES { Some(QUEUE.lock().await) } else { None };
         Self { count, taken: FREE_PLACES.acquire_many(count).await.ok() }
     }
 }

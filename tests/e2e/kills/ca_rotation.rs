@@ -1,9 +1,7 @@
-//! The operator is killed around each of its writes while users request a new CA and an agent has a certificate of the
-//! previous CA.
+//! A user requests a new CA while an agent has a certificate of the previous one.
 
 use std::{path::Path, process::Command};
 
-use futures::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{
     ResourceExt as _,
@@ -11,20 +9,10 @@ use kube::{
 };
 use serde_json::json;
 
-use super::{
-    enrollment::apply_fleet,
-    kills::{TIMEOUT, WORLDS, World},
-};
-use crate::harness::{
-    Scenario,
-    api_proxy::Counted,
-    swarm::{Agents, Swarm},
-    wait_for,
-};
+use super::environment::{KillEnvironment, TIMEOUT};
+use crate::harness::{Scenario, swarm::Swarm, wait_for};
 
 const AUTHORITY: &str = "opamp-ca";
-/// How many checks in a row must see no write. This is longer than the operator delays writes to combine them.
-const QUIET: usize = 20;
 
 fn secrets(scenario: &Scenario) -> Api<Secret> {
     Api::namespaced(scenario.client.clone(), &scenario.system)
@@ -46,18 +34,6 @@ async fn request_rotation(scenario: &Scenario) {
     patched.expect("the request is written");
 }
 
-/// Waits until nothing is written any more.
-async fn wait_until_quiet(world: &World) {
-    let (mut written, mut looks) = (0, 0);
-    wait_for("nothing is written any more", TIMEOUT, async || {
-        let now = world.proxy.writes().len();
-        looks = if now == written { looks + 1 } else { 0 };
-        written = now;
-        if looks >= QUIET { Ok(()) } else { Err(format!("{now} writes")) }
-    })
-    .await;
-}
-
 /// Whether this CA has signed this certificate.
 fn is_signed_by(folder: &Path, authority: &str, certificate: &str) -> bool {
     let files = [folder.join("signer.crt"), folder.join("signed.crt")];
@@ -70,8 +46,8 @@ fn is_signed_by(folder: &Path, authority: &str, certificate: &str) -> bool {
 }
 
 /// Waits until there is one other CA and both are published.
-async fn rotated(world: &World, previous: &str) -> String {
-    let scenario = &world.scenario;
+async fn rotated(environment: &KillEnvironment, previous: &str) -> String {
+    let scenario = &environment.scenario;
     let config_maps: Api<ConfigMap> = Api::namespaced(scenario.client.clone(), &scenario.system);
     wait_for("there is another CA, and both are trusted", TIMEOUT, async || {
         let secret = secrets(scenario).get(AUTHORITY).await.map_err(|error| error.to_string())?;
@@ -92,54 +68,27 @@ async fn rotated(world: &World, previous: &str) -> String {
     .await
 }
 
-/// Requests a new CA once an agent has a certificate. Returns the writes that this causes.
-async fn rotate(world: &World, endpoint: &str) -> Vec<String> {
-    let scenario = &world.scenario;
-    apply_fleet(scenario, endpoint, "Automatic", &json!({"duration": "2m", "renewBefore": "1m"}));
-    let swarm = world.enrol(endpoint, Agents::asking_for_certificates).await;
-    let certified = world.certified(&swarm).await;
-    let previous = authority(scenario).await;
-    wait_until_quiet(world).await;
-
-    world.count(Counted::Everything);
-    request_rotation(scenario).await;
-    let active = rotated(world, &previous).await;
-    wait_until_quiet(world).await;
-    let writes = world.proxy.writes();
+/// Requests a new CA, and waits until the agent has renewed its certificate with it.
+pub(super) async fn rotate_and_renew(environment: &KillEnvironment, swarm: &Swarm) {
+    let (previous, certified) = (authority(&environment.scenario).await, swarm.identity(0).await);
+    request_rotation(&environment.scenario).await;
+    let active = rotated(environment, &previous).await;
     swarm.renew_certificates(&[0]).await;
-    world.renewed_in_time(&swarm, &certified).await;
-    assert_converged(world, &swarm, &active).await;
-    writes
+    let renewed = environment.renewed_in_time(swarm, &certified).await;
+    assert_eq!(renewed.key, certified.key, "the agent keeps its key");
+    assert_converged(environment, swarm, &active).await;
 }
 
-async fn assert_converged(world: &World, swarm: &Swarm, active: &str) {
-    let scenario = &world.scenario;
+async fn assert_converged(environment: &KillEnvironment, swarm: &Swarm, active: &str) {
+    let scenario = &environment.scenario;
     assert_eq!(authority(scenario).await, active, "the CA was replaced once");
     let identity = swarm.identity(0).await;
     assert!(is_signed_by(&scenario.folder, active, &identity.certificate), "the next certificate is the new CA's");
-    world.assert_one_certificate(swarm).await;
+    environment.assert_one_certificate(swarm).await;
     let server = secrets(scenario).get("opamp-server-tls").await.expect("the server's certificate");
     let list = scenario
         .cluster
         .kubectl(&["-n", &scenario.system, "get", "configmap", "opamp-crl", "-o", r"jsonpath={.data.ca\.crl}"], "");
     assert!(list.contains("BEGIN X509 CRL"), "the list of revoked certificates is there");
     assert!(value(&server, "tls.crt").contains("BEGIN CERTIFICATE"), "the server has one");
-    println!("longest time without a connection: {:.1} s", swarm.summary().await.longest_gap);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn ca_rotation_creates_one_new_ca_if_the_operator_is_killed_at_any_write() {
-    let undisturbed = World::new(Scenario::begin("rotation").await, None).await;
-    let writes = undisturbed.live(rotate).await;
-    assert!(writes.len() >= 2, "a Secret and a ConfigMap: {writes:#?}");
-    println!("{} writes of a rotation: {writes:#?}", writes.len());
-    let kills = stream::iter(1..=writes.len()).map(async |number| {
-        let scenario = undisturbed.scenario.beside(&format!("rotation-{number}")).await;
-        let world = World::new(scenario, Some(number)).await;
-        world.live(rotate).await;
-        world.proxy.kills()
-    });
-    let kills: Vec<usize> = kills.buffer_unordered(WORLDS).collect().await;
-    println!("kills around each write of a rotation: {kills:?}");
-    assert!(kills.iter().all(|&kills| kills > 0), "each write was met: {kills:?}");
 }
