@@ -58,6 +58,16 @@ async fn fleet_keeps(scenario: &Scenario, detail: &str) {
     scenario.patch(Kind::Fleet, "edge", json!({"spec": {"effectiveConfig": detail}})).await;
 }
 
+async fn all_are_claimed_again(scenario: &Scenario) {
+    wait_for("the new process has written all Agents", SOON, async || {
+        let agents = scenario.list(Kind::Agent).await;
+        let claimed = |agent: &&Value| agent["status"]["connection"]["epoch"].as_i64() > Some(1);
+        let claimed = agents.iter().filter(claimed).count();
+        if claimed == AGENTS { Ok(()) } else { Err(format!("{claimed} of them")) }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_with_the_same_effective_config_share_one_redacted_secret() {
     let scenario = Scenario::begin("effective").await;
@@ -101,12 +111,6 @@ async fn agents_with_the_same_effective_config_share_one_redacted_secret() {
 
     let _operator = operator.restart().await;
     swarm.all(Reached { connections: 2, ..Reached::default() }, Duration::from_secs(30)).await;
-    wait_for("the new process has written all Agents", SOON, async || {
-        let agents = scenario.list(Kind::Agent).await;
-        let claimed = |agent: &&Value| agent["status"]["connection"]["epoch"].as_i64() > Some(1);
-        let claimed = agents.iter().filter(claimed).count();
-        if claimed == AGENTS { Ok(()) } else { Err(format!("{claimed} of them")) }
-    })
-    .await;
+    all_are_claimed_again(&scenario).await;
     all_name_a_secret_with(&scenario, "marker: v2").await;
 }

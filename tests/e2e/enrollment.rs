@@ -97,6 +97,33 @@ async fn refused_everywhere(operators: [&Operator; 2], scenario: &Scenario, swar
     }
 }
 
+async fn assert_pending(scenario: &Scenario, swarm: &Swarm, uid: &str) {
+    let pending = scenario.condition((Kind::Agent, uid), ("Accepted", "False", "PendingApproval"), SOON).await;
+    let command = format!(
+        "kubectl -n {} patch agent {uid} --type=merge -p '{{\"spec\":{{\"access\":\"Approved\"}}}}'",
+        scenario.namespace
+    );
+    assert!(pending.message.contains(&command), "{}", pending.message);
+    scenario.fleet_counts("edge", &[("pendingApproval", 1), ("matched", 1)], SOON).await;
+    assert_eq!(swarm.summary().await.offers, 0, "a pending agent is offered nothing");
+    assert_eq!(swarm.summary().await.settings, 0, "a pending agent is offered nothing");
+    let identity = format!("token:{}/edge", scenario.namespace);
+    assert_eq!(agent(scenario, uid).await["status"]["connection"]["identity"], json!(identity));
+}
+
+async fn wait_for_revocation_list(scenario: &Scenario, operator: &Operator, serial: &str) {
+    wait_for("the certificate is in the revocation list", SOON, async || {
+        let shown = crate::harness::http::get(operator.admin, "/crl").await.map_err(|error| error.to_string())?;
+        let list = scenario.folder.join("crl");
+        std::fs::write(&list, &shown.body).expect("a file");
+        let arguments = ["crl", "-noout", "-text", "-in", &list.display().to_string()].map(str::to_owned);
+        let printed = std::process::Command::new("openssl").args(arguments).output().expect("openssl runs");
+        let printed = String::from_utf8_lossy(&printed.stdout).to_lowercase();
+        if printed.contains(serial) { Ok(()) } else { Err(printed) }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_enrolls_with_a_token_renews_its_certificate_and_can_be_revoked() {
     let scenario = Scenario::begin("enrol").await;
@@ -109,17 +136,7 @@ async fn agent_enrolls_with_a_token_renews_its_certificate_and_can_be_revoked() 
     let swarm = swarm.start(&first.websocket());
     let uid = swarm.uids().await.remove(0);
 
-    let pending = scenario.condition((Kind::Agent, &uid), ("Accepted", "False", "PendingApproval"), SOON).await;
-    let command = format!(
-        "kubectl -n {} patch agent {uid} --type=merge -p '{{\"spec\":{{\"access\":\"Approved\"}}}}'",
-        scenario.namespace
-    );
-    assert!(pending.message.contains(&command), "{}", pending.message);
-    scenario.fleet_counts("edge", &[("pendingApproval", 1), ("matched", 1)], SOON).await;
-    assert_eq!(swarm.summary().await.offers, 0, "a pending agent is offered nothing");
-    assert_eq!(swarm.summary().await.settings, 0, "a pending agent is offered nothing");
-    let identity = format!("token:{}/edge", scenario.namespace);
-    assert_eq!(agent(&scenario, &uid).await["status"]["connection"]["identity"], json!(identity));
+    assert_pending(&scenario, &swarm, &uid).await;
 
     access(&scenario, &uid, "Approved").await;
     swarm.all(Reached::running("v1"), SOON).await;
@@ -144,14 +161,5 @@ async fn agent_enrolls_with_a_token_renews_its_certificate_and_can_be_revoked() 
     scenario.condition((Kind::Agent, &uid), ("Accepted", "False", "Revoked"), SOON).await;
     let token = agents(1, "edge").trusting(&ca).header("Authorization", &bearer).start(&first.websocket());
     token.all(Reached { failures: 2, ..Reached::default() }, SOON).await;
-    wait_for("the certificate is in the revocation list", SOON, async || {
-        let shown = crate::harness::http::get(first.admin, "/crl").await.map_err(|error| error.to_string())?;
-        let list = scenario.folder.join("crl");
-        std::fs::write(&list, &shown.body).expect("a file");
-        let arguments = ["crl", "-noout", "-text", "-in", &list.display().to_string()].map(str::to_owned);
-        let printed = std::process::Command::new("openssl").args(arguments).output().expect("openssl runs");
-        let printed = String::from_utf8_lossy(&printed.stdout).to_lowercase();
-        if printed.contains(&serial) { Ok(()) } else { Err(printed) }
-    })
-    .await;
+    wait_for_revocation_list(&scenario, &first, &serial).await;
 }

@@ -129,6 +129,17 @@ fn fleet(scenario: &Scenario, operator: &Operator, renew_before: &str) {
     apply_fleet(scenario, &operator.websocket(), "Automatic", &certificates);
 }
 
+async fn serials_in_use(swarms: [&Swarm; 2]) -> Vec<String> {
+    let (mut serials, mut gaps) = (Vec::new(), Vec::new());
+    for swarm in swarms {
+        let summary = swarm.summary().await;
+        serials.extend(summary.certificates.into_keys());
+        gaps.push(summary.longest_gap);
+    }
+    println!("longest time without a connection until then: {gaps:.1?} s");
+    serials
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn renews_500_certificates_due_at_once_in_time_and_within_rate_limits() {
     let mut scenario = Scenario::begin_measuring("renewals").await;
@@ -146,15 +157,8 @@ async fn renews_500_certificates_due_at_once_in_time_and_within_rate_limits() {
     // The last of them could be due so late. Until then this is a fleet at rest.
     scenario.aside(operator.runs_for(DURATION / 2)).await;
 
-    let mut before: Vec<String> = Vec::new();
-    let mut gaps = Vec::new();
-    for swarm in [&own, &operators] {
-        let summary = swarm.summary().await;
-        before.extend(summary.certificates.into_keys());
-        gaps.push(summary.longest_gap);
-    }
+    let before = serials_in_use([&own, &operators]).await;
     assert_eq!(before.len(), 2 * HALF, "each agent has a certificate, and none was renewed yet");
-    println!("longest time without a connection until then: {gaps:.1?} s");
     let writes = SecretWrites::from_now_on(&scenario).await;
     let due = Instant::now();
     fleet(&scenario, &operator, "11m");

@@ -13,6 +13,18 @@ const CERTIFICATE: Duration = Duration::from_secs(90);
 /// How long the operator waits for a request before it generates a key itself.
 const NO_REQUEST: Duration = Duration::from_secs(30);
 
+async fn assert_reenrollment_is_reported(scenario: &Scenario, log: &str, uid: &str) {
+    let told = log.lines().filter(|line| line.contains("opamp_operator::audit") && line.contains(uid));
+    let told: Vec<&str> = told.filter(|line| line.contains("CertificateExpired")).collect();
+    assert_eq!(told.len(), 1, "one audit line tells of it: {told:#?}");
+    wait_for("an event tells of it", SOON, async || {
+        let told = events(&scenario.client, &scenario.namespace).await;
+        let is_told = told.iter().any(|note| note.contains(uid) && note.contains("enrolled again"));
+        if is_told { Ok(()) } else { Err(format!("{told:?}")) }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_enrolling_after_certificate_expiry_keeps_its_uid_and_approval() {
     let scenario = Scenario::begin("return").await;
@@ -55,16 +67,7 @@ async fn agent_enrolling_after_certificate_expiry_keeps_its_uid_and_approval() {
     assert_eq!(back.identity(0).await.new_uid, "", "it kept its uid");
     assert_eq!(agent(&scenario, &uid).await["spec"]["access"], "Approved", "and its approval");
     assert_ne!(serial, previous);
-    let log = operator.log();
-    let told = log.lines().filter(|line| line.contains("opamp_operator::audit") && line.contains(&uid));
-    let told: Vec<&str> = told.filter(|line| line.contains("CertificateExpired")).collect();
-    assert_eq!(told.len(), 1, "one audit line tells of it: {told:#?}");
-    wait_for("an event tells of it", SOON, async || {
-        let told = events(&scenario.client, &scenario.namespace).await;
-        let is_told = told.iter().any(|note| note.contains(&uid) && note.contains("enrolled again"));
-        if is_told { Ok(()) } else { Err(format!("{told:?}")) }
-    })
-    .await;
+    assert_reenrollment_is_reported(&scenario, &operator.log(), &uid).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

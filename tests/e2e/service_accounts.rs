@@ -95,36 +95,16 @@ impl Drop for Cluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn accepts_service_account_tokens_only_with_allowed_account_and_audience() {
-    let cluster = Cluster::begin().await;
+/// A description, a token, the agent's `service.name`, and the expected answer.
+type TokenCase = (&'static str, String, &'static str, &'static str);
+
+/// Returns tokens that the API server has issued.
+fn issued_tokens(cluster: &Cluster, good: &str) -> Vec<TokenCase> {
     let scenario = &cluster.scenario;
-    let operator = scenario.tls_replica("replica-0", &[]).await;
-    let ca = scenario.ca().await;
     let (home, shop) = (scenario.namespace.as_str(), cluster.shop.as_str());
     let for_home = format!("opamp.dev/{home}");
-    let good = cluster.token((home, "collector"), "opamp.dev");
-    wait_for("the first account joins", SOON, async || {
-        let word =
-            Caller::new(operator.listen, &ca).bearer(&good).says(&full_report(&new_uid(), "home"), BOTH[1]).await;
-        if word.word() == "served" { Ok(()) } else { Err(word.word()) }
-    })
-    .await;
-
-    let now = jiff::Timestamp::now().as_second();
-    let (forged_end, expired) = cluster.with_claims(&good, |claims| {
-        claims["iat"] = json!(now - 7_200);
-        claims["nbf"] = json!(now - 7_200);
-        claims["exp"] = json!(now - 60);
-    });
-    let (forged_audience, genuine_audience) = cluster.with_claims(&good, |claims| claims["aud"] = json!(["vault"]));
-    let (later, _) = cluster.with_claims(&good, |claims| claims["exp"] = json!(now + 1_000_000));
-    let (other_account, _) = cluster.with_claims(&good, |claims| {
-        claims["sub"] = json!(format!("system:serviceaccount:{}:opamp-operator", scenario.system));
-    });
-    let (_, resigned) = cluster.with_claims(&good, |_| {});
-    let mut cases = vec![
-        ("of its own namespace", good.clone(), "home", "served"),
+    vec![
+        ("of its own namespace", good.to_owned(), "home", "served"),
         (
             "of another namespace, named, for this one",
             cluster.token((shop, "collector"), &for_home),
@@ -139,6 +119,25 @@ async fn accepts_service_account_tokens_only_with_allowed_account_and_audience()
         ("with half the audience", cluster.token((home, "collector"), "opamp"), "home", "401"),
         ("for the API server", cluster.token_for_the_cluster(), "home", "401"),
         ("of the operator itself", cluster.token((&scenario.system, "opamp-operator"), "opamp.dev"), "home", "401"),
+    ]
+}
+
+/// Returns copies of a valid token with other claims.
+fn altered_tokens(cluster: &Cluster, good: &str) -> Vec<TokenCase> {
+    let scenario = &cluster.scenario;
+    let now = jiff::Timestamp::now().as_second();
+    let (forged_end, expired) = cluster.with_claims(good, |claims| {
+        claims["iat"] = json!(now - 7_200);
+        claims["nbf"] = json!(now - 7_200);
+        claims["exp"] = json!(now - 60);
+    });
+    let (forged_audience, genuine_audience) = cluster.with_claims(good, |claims| claims["aud"] = json!(["vault"]));
+    let (later, _) = cluster.with_claims(good, |claims| claims["exp"] = json!(now + 1_000_000));
+    let (other_account, _) = cluster.with_claims(good, |claims| {
+        claims["sub"] = json!(format!("system:serviceaccount:{}:opamp-operator", scenario.system));
+    });
+    let (_, resigned) = cluster.with_claims(good, |_| {});
+    let mut cases = vec![
         ("with a longer life, not signed again", later, "home", "401"),
         ("of another account, not signed again", other_account, "home", "401"),
         ("expired, not signed again", forged_end, "home", "401"),
@@ -150,7 +149,24 @@ async fn accepts_service_account_tokens_only_with_allowed_account_and_audience()
         cases.push(("expired, and signed by the cluster", expired.expect(signed), "home", "401"));
         cases.push(("for another audience, and signed by the cluster", genuine_audience.expect(signed), "home", "401"));
     }
-    for (case, token, service, expected) in cases {
+    cases
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accepts_service_account_tokens_only_with_allowed_account_and_audience() {
+    let cluster = Cluster::begin().await;
+    let scenario = &cluster.scenario;
+    let operator = scenario.tls_replica("replica-0", &[]).await;
+    let ca = scenario.ca().await;
+    let good = cluster.token((&scenario.namespace, "collector"), "opamp.dev");
+    wait_for("the first account joins", SOON, async || {
+        let word =
+            Caller::new(operator.listen, &ca).bearer(&good).says(&full_report(&new_uid(), "home"), BOTH[1]).await;
+        if word.word() == "served" { Ok(()) } else { Err(word.word()) }
+    })
+    .await;
+
+    for (case, token, service, expected) in [issued_tokens(&cluster, &good), altered_tokens(&cluster, &good)].concat() {
         for transport in BOTH {
             let caller = Caller::new(operator.listen, &ca).bearer(&token);
             let word = caller.says(&full_report(&new_uid(), service), transport).await.word();

@@ -58,12 +58,7 @@ async fn authenticate(
     authenticator.authenticate(&headers, &peer, opamp_server::now()).await
 }
 
-#[tokio::test]
-async fn credentials_of_a_deleted_secret_stop_working_within_5_seconds() {
-    let cluster = ControlPlane::shared();
-    let config = client_config(&cluster.kubeconfig).await;
-    let corporate = Forge::foreign("corporate CA");
-    let namespace = "authentication-secrets";
+fn create_secrets(cluster: &ControlPlane, namespace: &str, corporate: &Forge) {
     let secret = |name: &str, kind: &str, labels: serde_json::Value, data: serde_json::Value| {
         json!({"apiVersion": "v1", "kind": "Secret", "type": kind, "stringData": data,
             "metadata": {"name": name, "namespace": namespace, "labels": labels}})
@@ -82,6 +77,15 @@ async fn credentials_of_a_deleted_secret_stop_working_within_5_seconds() {
     ] {
         cluster.kubectl(&["apply", "-f", "-"], &object);
     }
+}
+
+#[tokio::test]
+async fn credentials_of_a_deleted_secret_stop_working_within_5_seconds() {
+    let cluster = ControlPlane::shared();
+    let config = client_config(&cluster.kubeconfig).await;
+    let corporate = Forge::foreign("corporate CA");
+    let namespace = "authentication-secrets";
+    create_secrets(&cluster, namespace, &corporate);
     let enrollment = json!({"methods": ["ClientCertificate", "EnrollmentToken", "Basic"],
         "clientCAs": [{"secretRef": {"name": "corporate"}}]});
     let stop = CancellationToken::new();

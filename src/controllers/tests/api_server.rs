@@ -89,7 +89,10 @@ impl ResourceServer {
         if self.forbidden.as_ref().is_some_and(|(forbidden, start)| forbidden == method && path.starts_with(start)) {
             return failure(403, "Forbidden");
         }
-        let path = path.trim_end_matches("/status");
+        self.execute(method, path.trim_end_matches("/status"), body)
+    }
+
+    fn execute(&mut self, method: &Method, path: &str, body: Value) -> (u16, Value) {
         match *method {
             Method::GET => {
                 self.objects.get(path).cloned().map_or_else(|| failure(404, "NotFound"), |object| (200, object))

@@ -10,7 +10,7 @@ fn redacted(text: &str) -> Option<String> {
 }
 
 #[test]
-fn redaction_hides_values_of_sensitive_keys_and_keeps_everything_else() {
+fn redaction_hides_values_of_sensitive_keys() {
     for (case, text, expected) in [
         ("a value", "user: me\npassword:   s3cr3t # why\n", "password: \"[redacted]\"\nuser: me\n"),
         ("a number", "pin_token: 1234\nport: 4317", "pin_token: \"[redacted]\"\nport: 4317\n"),
@@ -29,12 +29,20 @@ fn redaction_hides_values_of_sensitive_keys_and_keeps_everything_else() {
         ),
         ("an alias", "a: &a s3cr3t\npassword: *a", "a: s3cr3t\npassword: \"[redacted]\"\n"),
         ("a URL", "endpoint: https://u:p@host/x\n", "endpoint: https://[redacted]@host/x\n"),
+        ("a default", "token: ${env:TOKEN:-s3cr3t}", "token: \"[redacted]\"\n"),
+    ] {
+        assert_eq!(redacted(text).as_deref(), Some(expected), "{case}");
+    }
+}
+
+#[test]
+fn redaction_keeps_everything_else() {
+    for (case, text, expected) in [
         (
             "no secrets",
             "api_key: ''\nauth_token: null\nsecret: true\ntoken: ${env:TOKEN}\n",
             "api_key: \"\"\nauth_token: null\nsecret: true\ntoken: ${env:TOKEN}\n",
         ),
-        ("a default", "token: ${env:TOKEN:-s3cr3t}", "token: \"[redacted]\"\n"),
         ("a place", "password_file: /run/password", "password_file: /run/password\n"),
         (
             "a component",

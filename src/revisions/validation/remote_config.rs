@@ -222,97 +222,52 @@ mod tests {
         json!([{"name": "a", "bodyFrom": {"secretKeyRef": {"name": "credentials", "key": "a"}}}])
     }
 
+    fn assert_finding(inspection: &Inspection, reason: RemoteConfigReason, message: &str) {
+        let [(found, text)] = inspection.findings() else { panic!("{message}: {:?}", inspection.findings()) };
+        assert_eq!(*found, reason, "{text}");
+        assert!(text.starts_with(message), "{message}: {text}");
+    }
+
     #[test]
-    fn remote_config_findings_have_a_reason_and_a_location() {
-        use RemoteConfigReason::{InvalidTemplate, InvalidYaml, NotText, ReferenceNotFound, TooLarge};
-        let inline = |body: &str| json!([{"name": "a", "body": body}]);
+    fn findings_in_inline_files_have_a_reason_and_a_location() {
+        use RemoteConfigReason::{InvalidTemplate, InvalidYaml, TooLarge};
+        let (collector, large) = ("OpenTelemetryCollector", "a".repeat(900_001));
+        let no_map = "file \"a\": line 1: a collector configuration must be a map";
+        for (template, format, body, reason, message) in [
+            ("Disabled", collector, "a:\n  b: 1\n c: 2", InvalidYaml, "file \"a\": line 3, column "),
+            ("Disabled", collector, "- a", InvalidYaml, no_map),
+            ("Disabled", collector, "text", InvalidYaml, no_map),
+            ("Jinja", collector, "a: 1\nb: {{ x", InvalidTemplate, "file \"a\": line 2: syntax error"),
+            ("Jinja", "Opaque", "{% if %}", InvalidTemplate, "file \"a\": line 1: "),
+            ("Disabled", "Opaque", large.as_str(), TooLarge, "the files and values have 900001 bytes in total"),
+        ] {
+            let spec = spec(template, format, &json!([{"name": "a", "body": body}]));
+            assert_finding(&inspect(&spec, &BTreeMap::new()), reason, message);
+        }
+    }
+
+    #[test]
+    fn findings_in_referenced_files_have_a_reason_and_a_location() {
+        use RemoteConfigReason::{NotText, ReferenceNotFound};
         let found =
             |body: &'static [u8]| BTreeMap::from([(secret("a"), Ok(Credential::new(Bytes::from_static(body), None)))]);
         let lost = |missing| BTreeMap::from([(secret("a"), Err(missing))]);
-        let (collector, opaque, none) = ("OpenTelemetryCollector", "Opaque", BTreeMap::new);
-        for (case, spec, bodies, reason, message) in [
+        let missing = "Secret credentials does not exist";
+        for (template, format, bodies, reason, message) in [
+            ("Disabled", "Opaque", BTreeMap::new(), ReferenceNotFound, missing),
+            ("Disabled", "Opaque", lost(UnresolvedReference::Object), ReferenceNotFound, missing),
             (
-                "YAML",
-                spec("Disabled", collector, &inline("a:\n  b: 1\n c: 2")),
-                none(),
-                InvalidYaml,
-                "file \"a\": line 3, column ",
-            ),
-            (
-                "no map",
-                spec("Disabled", collector, &inline("- a")),
-                none(),
-                InvalidYaml,
-                "file \"a\": line 1: a collector configuration must be a map",
-            ),
-            (
-                "text",
-                spec("Disabled", collector, &inline("text")),
-                none(),
-                InvalidYaml,
-                "file \"a\": line 1: a collector configuration must be a map",
-            ),
-            (
-                "template",
-                spec("Jinja", collector, &inline("a: 1\nb: {{ x")),
-                none(),
-                InvalidTemplate,
-                "file \"a\": line 2: syntax error",
-            ),
-            (
-                "template of anything",
-                spec("Jinja", opaque, &inline("{% if %}")),
-                none(),
-                InvalidTemplate,
-                "file \"a\": line 1: ",
-            ),
-            (
-                "not read yet",
-                spec("Disabled", opaque, &from_secret()),
-                none(),
-                ReferenceNotFound,
-                "file \"a\": Secret credentials does not exist",
-            ),
-            (
-                "no object",
-                spec("Disabled", opaque, &from_secret()),
-                lost(UnresolvedReference::Object),
-                ReferenceNotFound,
-                "file \"a\": Secret credentials does not exist",
-            ),
-            (
-                "no key",
-                spec("Disabled", opaque, &from_secret()),
+                "Disabled",
+                "Opaque",
                 lost(UnresolvedReference::Key),
                 ReferenceNotFound,
-                "file \"a\": Secret credentials has no key a",
+                "Secret credentials has no key a",
             ),
-            (
-                "bytes as YAML",
-                spec("Disabled", collector, &from_secret()),
-                found(b"a: \xff"),
-                NotText,
-                "file \"a\": invalid UTF-8 at byte 3",
-            ),
-            (
-                "bytes as template",
-                spec("Jinja", opaque, &from_secret()),
-                found(b"\xff"),
-                NotText,
-                "file \"a\": invalid UTF-8 at byte 0",
-            ),
-            (
-                "too much",
-                spec("Disabled", opaque, &inline(&"a".repeat(900_001))),
-                none(),
-                TooLarge,
-                "the files and values have 900001 bytes in total",
-            ),
+            ("Disabled", "OpenTelemetryCollector", found(b"a: \xff"), NotText, "invalid UTF-8 at byte 3"),
+            ("Jinja", "Opaque", found(b"\xff"), NotText, "invalid UTF-8 at byte 0"),
         ] {
-            let inspection = inspect(&spec, &bodies);
-            let [(found, text)] = inspection.findings() else { panic!("{case}: {:?}", inspection.findings()) };
-            assert_eq!(*found, reason, "{case}");
-            assert!(text.starts_with(message), "{case}: {text}");
+            let inspection = inspect(&spec(template, format, &from_secret()), &bodies);
+            assert_finding(&inspection, reason, &format!("file \"a\": {message}"));
         }
     }
 

@@ -74,12 +74,8 @@ async fn count_certificates(world: &World, uid: &Bytes) -> usize {
     names.filter(|name| name.starts_with(&of_agent)).count()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn rejects_invalid_csrs_and_stores_nothing() {
-    let world = World::begin("bad-csr").await;
-    let openssl = OpenSsl { folder: world.scenario.folder.clone() };
-    let (victim, _) = world.enrolled().await;
-    let (named, name) = (uid_text(&victim), world.name(&world.scenario.namespace, "edge", &victim));
+/// Returns requests that the operator must refuse. `named` and `name` are the UID and the URI of another agent.
+fn invalid_requests(openssl: &OpenSsl, named: &str, name: &str) -> Vec<(&'static str, Vec<u8>)> {
     openssl.key("good", "-algorithm EC -pkeyopt ec_paramgen_curve:P-256");
     openssl.key("weak", "-algorithm RSA -pkeyopt rsa_keygen_bits:1024");
     openssl.key("exponent", "-algorithm RSA -pkeyopt rsa_keygen_bits:2048 -pkeyopt rsa_keygen_pubexp:3");
@@ -93,7 +89,7 @@ async fn rejects_invalid_csrs_and_stores_nothing() {
     let place = forged.windows(9).position(|part| part == b"collector").expect("the subject");
     forged[place] = b'C';
     let key = fs::read(openssl.folder.join("good.key")).expect("the key");
-    for (case, request) in [
+    vec![
         ("RSA of 1024 bits", openssl.request("weak", "-subj /CN=collector")),
         ("RSA with the exponent 3", openssl.request("exponent", "-subj /CN=collector")),
         ("a curve that is not served", openssl.request("curve", "-subj /CN=collector")),
@@ -115,7 +111,16 @@ async fn rejects_invalid_csrs_and_stores_nothing() {
         ("a private key", key),
         ("17 KiB", [&good[..], &vec![b'\n'; 17 << 10]].concat()),
         ("nothing", Vec::new()),
-    ] {
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejects_invalid_csrs_and_stores_nothing() {
+    let world = World::begin("bad-csr").await;
+    let openssl = OpenSsl { folder: world.scenario.folder.clone() };
+    let (victim, _) = world.enrolled().await;
+    let (named, name) = (uid_text(&victim), world.name(&world.scenario.namespace, "edge", &victim));
+    for (case, request) in invalid_requests(&openssl, &named, &name) {
         let uid = new_uid();
         let refusal = ask(&world, &uid, &request).await.expect_err(case);
         println!("{case}: {refusal}");
@@ -125,6 +130,10 @@ async fn rejects_invalid_csrs_and_stores_nothing() {
     assert_eq!(count_certificates(&world, &victim).await, 1, "the victim has its own");
     world.served("after bad requests").await;
 }
+
+/// What openssl must never print for the certificate of an agent.
+const FORBIDDEN: [&str; 7] =
+    ["CA:TRUE", "DNS:", "IP Address:", "Server Authentication", "Certificate Sign", "system:masters", "Any Extended"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn issued_certificate_ignores_names_and_extensions_in_the_csr() {
@@ -162,15 +171,7 @@ async fn issued_certificate_ignores_names_and_extensions_in_the_csr() {
         assert!(text.contains(&format!("URI:{name}")), "{case}: its own name");
         assert_eq!(text.matches("URI:").count(), 1, "{case}: and no other");
         assert!(text.contains("TLS Web Client Authentication"), "{case}");
-        for more in [
-            "CA:TRUE",
-            "DNS:",
-            "IP Address:",
-            "Server Authentication",
-            "Certificate Sign",
-            "system:masters",
-            "Any Extended",
-        ] {
+        for more in FORBIDDEN {
             assert!(!text.contains(more), "{case}: {more}");
         }
     }

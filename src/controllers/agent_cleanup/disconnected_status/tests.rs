@@ -125,64 +125,23 @@ fn planned(previous: &AgentStatus, gone: &[&str], fleets: &[(&str, &str)]) -> Op
 
 #[test]
 fn leader_writes_status_only_for_agents_without_a_live_replica() {
-    let here = [("telemetry", "edge")];
-    let gone = ["replica-0_1111111111"];
-    for (case, previous, gone, fleets, expected) in [
-        ("its replica is alive", status("True", Some("edge")), &[][..], &here[..], None),
-        ("a later run's", status("True", Some("edge")), &["replica-0_2222222222"][..], &here[..], None),
-        (
-            "its replica is gone",
-            status("True", Some("edge")),
-            &gone[..],
-            &here[..],
-            Some((Some("edge"), ["Matched=True", "Connected=Unknown"])),
-        ),
-        (
-            "gone, and its fleet too",
-            status("True", Some("edge")),
-            &gone[..],
-            &[][..],
-            Some((None, ["Matched=False", "Connected=Unknown"])),
-        ),
-        (
-            "it left",
-            status("False", Some("edge")),
-            &[][..],
-            &here[..],
-            Some((Some("edge"), ["Matched=True", "Connected=False"])),
-        ),
-        (
-            "it left, its fleet is gone",
-            status("False", Some("edge")),
-            &[][..],
-            &[][..],
-            Some((None, ["Matched=False", "Connected=False"])),
-        ),
-        (
-            "it left, a fleet elsewhere",
-            status("False", Some("edge")),
-            &[][..],
-            &[("shop", "edge")][..],
-            Some((None, ["Matched=False", "Connected=False"])),
-        ),
-        (
-            "it left, the fleet is back",
-            status("False", None),
-            &[][..],
-            &here[..],
-            Some((Some("edge"), ["Matched=True", "Connected=False"])),
-        ),
-        (
-            "it left, another fleet",
-            status("False", Some("edge")),
-            &[][..],
-            &[("telemetry", "core")][..],
-            Some((Some("core"), ["Matched=True", "Connected=False"])),
-        ),
+    let (here, gone) = ([("telemetry", "edge")], ["replica-0_1111111111"]);
+    let (connected, left) = (status("True", Some("edge")), status("False", Some("edge")));
+    let expected = |fleet: Option<&str>, matched: &str, connected: &str| {
+        Some((fleet.map(str::to_owned), vec![format!("Matched={matched}"), format!("Connected={connected}")]))
+    };
+    assert_eq!(planned(&connected, &[], &here), None, "its replica is alive");
+    assert_eq!(planned(&connected, &["replica-0_2222222222"], &here), None, "another incarnation is gone");
+    assert_eq!(planned(&connected, &gone, &here), expected(Some("edge"), "True", "Unknown"), "its replica is gone");
+    assert_eq!(planned(&connected, &gone, &[]), expected(None, "False", "Unknown"), "its fleet is also gone");
+    for (case, previous, fleets, fleet, matched) in [
+        ("the same fleet", &left, &here[..], Some("edge"), "True"),
+        ("its fleet is gone", &left, &[], None, "False"),
+        ("a fleet elsewhere", &left, &[("shop", "edge")], None, "False"),
+        ("the fleet is back", &status("False", None), &here, Some("edge"), "True"),
+        ("another fleet", &left, &[("telemetry", "core")], Some("core"), "True"),
     ] {
-        let expected =
-            expected.map(|(fleet, conditions)| (fleet.map(str::to_owned), conditions.map(str::to_owned).to_vec()));
-        assert_eq!(planned(&previous, gone, fleets), expected, "{case}");
+        assert_eq!(planned(previous, &[], fleets), expected(fleet, matched, "False"), "{case}");
     }
 }
 
