@@ -99,18 +99,22 @@ fn replace_entries(
     // Settings in a list can represent headers: `{action: insert, key: X-Scope-OrgID, value: …}`.
     let is_setting = entries.contains_key("action") || entries.contains_key("value");
     for (key, value) in entries {
-        if let ("api", Some(secret)) = (key.as_str(), value.get_mut("key")) {
+        // This visits `api.key` twice. Doing so again inside a secret would double the time with each level.
+        if sensitivity != Sensitivity::Secret
+            && let ("api", Some(secret)) = (key.as_str(), value.get_mut("key"))
+        {
             replace_values(secret, Sensitivity::Secret, inspect);
         }
         let is_secret = is_secret_key(key) || (names_secret && key == "value");
+        let is_name = is_setting && value.is_string() && ["action", "key", "name"].contains(&key.as_str());
         let is_component_list = COMPONENT_LISTS.contains(&key.as_str()) && value.is_array();
         let sensitivity = match sensitivity {
-            Sensitivity::Secret if is_setting && ["action", "key", "name"].contains(&key.as_str()) => {
-                Sensitivity::ComponentName
-            }
-            Sensitivity::Unknown if is_secret => Sensitivity::Secret,
-            Sensitivity::Unknown if is_component_list => Sensitivity::ComponentName,
-            Sensitivity::Unknown | Sensitivity::Secret | Sensitivity::ComponentName => sensitivity,
+            Sensitivity::Secret if is_name => Sensitivity::ComponentName,
+            Sensitivity::Secret => Sensitivity::Secret,
+            // A map in a list of components contains settings, as in `service.telemetry.logs.processors`.
+            Sensitivity::Unknown | Sensitivity::ComponentName if is_secret => Sensitivity::Secret,
+            Sensitivity::Unknown | Sensitivity::ComponentName if is_component_list => Sensitivity::ComponentName,
+            Sensitivity::Unknown | Sensitivity::ComponentName => Sensitivity::Unknown,
         };
         replace_values(value, sensitivity, inspect);
     }
@@ -361,6 +365,7 @@ mod tests {
             ("a word under the key of a secret", "client_secret: hunter", "no hunter", "no [redacted]"),
             ("a word in a header", "headers: {X-Team: letmein}", "letmein", "[redacted]"),
             ("a word beside its name", "- {name: DB_PASSWORD, value: letmein}", "letmein", "[redacted]"),
+            ("in a list of components", "processors: [{otlp: {token: letmein}}]", "letmein", "[redacted]"),
             ("a part", "Authorization: Bearer s3cr3t-t0ken", "token s3cr3t-t0ken", "token [redacted]"),
             ("twice", "s3cr3t-t0ken", "s3cr3t-t0kens3cr3t-t0ken", "[redacted][redacted]"),
             ("the longest", "a: s3cr3t-t0ken\nb: s3cr3t-t0ken-of-all", "s3cr3t-t0ken-of-all", "[redacted]"),
@@ -379,6 +384,17 @@ mod tests {
             redactor(ContentOrigin::ConfigMap, b"no-s3cr3t-at-all").redact("no-s3cr3t-at-all"),
             "no-s3cr3t-at-all"
         );
+    }
+
+    #[test]
+    fn nested_api_keys_do_not_multiply_the_work() {
+        let nest = |inner, _| serde_json::json!({"api": {"key": inner, "value": null}});
+        let (mut document, mut visits) = ((0..16).fold(Value::from("s3cr3t"), nest), 0);
+        replace_values(&mut document, Sensitivity::Unknown, &mut |_, _| {
+            visits += 1;
+            None
+        });
+        assert!(visits <= 17, "{visits} visits for 16 levels");
     }
 
     /// Errors from a collector that rejects the file below, or cannot reach its endpoint.

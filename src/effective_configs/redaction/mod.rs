@@ -26,7 +26,7 @@ pub fn redact<'f>(text: &str, fleets: &(impl Iterator<Item = &'f FleetEntry> + C
         Ok(Some(_)) | Err(_) => return None,
     };
     replace_values(&mut document, Sensitivity::Unknown, &mut |value, sensitivity| {
-        if sensitivity == Sensitivity::Secret && !value.is_empty() {
+        if (sensitivity == Sensitivity::Secret && !value.is_empty()) || value.contains("PRIVATE KEY-----") {
             return Some(REDACTED.into());
         }
         let user = secret_url_parts(value).map_or("", |(user, _)| user);

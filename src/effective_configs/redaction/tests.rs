@@ -87,6 +87,8 @@ const SHAPES: &[&str] = &[
     "{\"apiKey\"\n:\n\"x %\"}",
     "- {name: token, value: '%'}",
     "headers:\n  x-team: %",
+    "service: {telemetry: {logs: {processors: [{batch: {exporter: {otlp: {headers: {x-team: %}}}}}]}}}",
+    "tls: {key: \"-----BEGIN EC PRIVATE KEY-----\\n%\\n-----END EC PRIVATE KEY-----\"}",
     "# password: %\na: b",
     "a: https://u:%@host",
     "? token\n: - %",
