@@ -2,6 +2,7 @@
 //! I/O and reads no clock.
 
 use std::{
+    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
@@ -115,6 +116,10 @@ impl FleetStore {
 
     /// Applies an event from a watch of fleets.
     pub fn apply(&mut self, part: &WatchNamespace, event: Event<GuardedFleet>) {
+        // After `refresh`, the watch may still deliver older versions.
+        if matches!(&event, Event::Apply(fleet) if self.compare_version(fleet).is_some_and(Ordering::is_lt)) {
+            return;
+        }
         for change in self.fleets.apply(part, event, StoredFleet::decode) {
             self.changed |= match self.fleets.get_mut(&change.key) {
                 Some(stored) => stored.inherit(change.previous),
@@ -127,12 +132,16 @@ impl FleetStore {
     /// Updates a fleet that was read outside the watch, unless the watch has already delivered the same or a newer
     /// version.
     pub fn refresh(&mut self, fleet: AgentFleet) {
-        let known = version_of(self.fleets.version(&ObjectKey::of(&fleet)));
-        let read = version_of(fleet.metadata.resource_version.as_deref());
-        if known.zip(read).is_some_and(|(known, read)| known < read) {
+        if self.compare_version(&fleet).is_some_and(Ordering::is_gt) {
             // The part matters only for lists.
             self.apply(&None, Event::Apply(DeserializeGuard(Ok(fleet))));
         }
+    }
+
+    /// Compares the `resourceVersion` of a fleet with the stored one.
+    fn compare_version(&self, fleet: &impl kube::Resource) -> Option<Ordering> {
+        let known = version_of(self.fleets.version(&ObjectKey::of(fleet)))?;
+        Some(version_of(fleet.meta().resource_version.as_deref())?.cmp(&known))
     }
 
     /// Returns the revisions that are referenced but not loaded.

@@ -193,6 +193,16 @@ fn refresh_ignores_an_older_resource_version() {
     assert_eq!(served(&store), None);
 }
 
+#[test]
+fn delayed_watch_does_not_undo_a_refresh() {
+    let mut store = FleetStore::new(&[None]);
+    store.apply(&None, Event::Apply(guard(fleet(4, &json!(null)))));
+    store.refresh(fleet(6, &offering("one", 1)));
+    insert(&mut store, "one").unwrap();
+    store.apply(&None, Event::Apply(guard(fleet(5, &json!(null)))));
+    assert_eq!(served(&store), Some((loaded("one").hash(), 1)));
+}
+
 fn credentials_of(owner: &str, version: u64, value: &'static str) -> Secret {
     let mut owner_fleet = fleet(1, &json!(null));
     owner_fleet.metadata.uid = Some(owner.into());

@@ -215,7 +215,8 @@ impl FleetWatcher {
                     }
                 }
                 Some((key, result)) = reads.next(), if !reads.is_empty() => self.finish_read(&key, result),
-                Some(fleet) = self.refresh_requests.recv() => fleets.push(self.read_fleet(fleet)),
+                // Each agent of a fleet may send a request, so read one fleet at a time.
+                Some(fleet) = self.refresh_requests.recv(), if fleets.is_empty() => fleets.push(self.read_fleet(fleet)),
                 Some(fleet) = fleets.next(), if !fleets.is_empty() => {
                     if let Some(fleet) = fleet {
                         self.store.refresh(fleet);

@@ -331,3 +331,19 @@ async fn loads_credentials_at_start_and_follows_their_rotation() {
     assert_eq!(token_of(&handle, "edge").as_deref(), Some(&b"second-canary"[..]));
     assert_eq!(epoch(&handle), before, "a rotated value is no decision about revisions");
 }
+
+#[tokio::test(start_paused = true)]
+async fn refresh_requests_wait_for_the_previous_read() {
+    let paths = Arc::new(Mutex::new(Vec::new()));
+    let recorder = Arc::clone(&paths);
+    let silent = tower::service_fn(move |request: Request<kube::client::Body>| {
+        recorder.lock().push(request.uri().path().to_owned());
+        std::future::pending::<Result<Response<kube::client::Body>, Infallible>>()
+    });
+    let (handle, _stop) = load(kube::Client::new(silent, "").into());
+    for _ in 0..100 {
+        handle.request_refresh("telemetry", "edge");
+        tokio::time::advance(Duration::from_millis(1)).await;
+    }
+    assert_eq!(paths.lock().iter().filter(|path| path.ends_with("/edge")).count(), 1);
+}
