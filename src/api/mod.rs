@@ -19,7 +19,7 @@ mod tests;
 
 /// The API group of all kinds, and the prefix of labels and annotations.
 pub const GROUP: &str = "opamp.dev";
-/// The label of an Agent that names the fleet to which it belongs or last belonged.
+/// The label that names the fleet of an Agent or a Secret.
 pub const FLEET_LABEL: &str = "opamp.dev/fleet";
 /// The field manager of all writes.
 pub const FIELD_MANAGER: &str = "opamp-operator";

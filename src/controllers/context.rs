@@ -11,7 +11,7 @@ use super::{
     certificate_context::CertificateContext,
     inputs::{sources::Sources, watches::InputWatches},
     metrics::ControllerMetrics,
-    remote_config::plan::ExaminedRemoteConfig,
+    remote_config::plan::InspectionSummary,
     runtime::ReconciledObjects,
 };
 use crate::{
@@ -59,7 +59,7 @@ pub struct Context {
 pub struct LeaderContext {
     pub replica: Arc<Context>,
     pub fleets: ReconciledObjects<AgentFleet, CompilationResult>,
-    pub remote_configs: ReconciledObjects<RemoteConfig, ExaminedRemoteConfig>,
+    pub remote_configs: ReconciledObjects<RemoteConfig, InspectionSummary>,
     pub connection_settings: ReconciledObjects<ConnectionSettings, CredentialFaults>,
     pub sources: Arc<Sources>,
     /// The members of each fleet, at most one second old.

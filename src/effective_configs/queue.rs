@@ -191,7 +191,7 @@ impl EffectiveConfigQueue {
         let Some(waiting) = self.waiting.get_mut(key) else { return WatchChanges::default() };
         let results = match result {
             WriteResult::Done => self.remove(key, None),
-            // The others come first. The write budget delays the next attempt.
+            // Move the text to the end of the queue. The write budget delays the next attempt.
             WriteResult::Postponed => {
                 waiting.due = now;
                 Vec::new()

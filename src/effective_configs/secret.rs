@@ -14,7 +14,7 @@ use k8s_openapi::{
 use kube::{Resource, ResourceExt, core::PartialObjectMeta};
 use opamp::{offers::OfferHash, reports::EffectiveConfigText};
 
-use super::redaction::{redact, scrub};
+use super::redaction::{redact, redact_known_secrets};
 use crate::{
     api::{FLEET_LABEL, agent::NotStored, agent_fleet::AgentFleet},
     fleets::FleetEntry,
@@ -72,7 +72,10 @@ impl Draft {
         let mut files = BTreeMap::new();
         for (name, file) in &text.files {
             let body = std::str::from_utf8(&file.body).ok().and_then(|body| redact(body, secret_sources));
-            files.insert(scrub(name, secret_sources.clone()).into_owned(), body.ok_or(NotStored::NotYaml)?);
+            files.insert(
+                redact_known_secrets(name, secret_sources.clone()).into_owned(),
+                body.ok_or(NotStored::NotYaml)?,
+            );
         }
         let size = files.values().map(String::len).sum();
         if size > MAX_REDACTED {
@@ -175,8 +178,6 @@ fn valid_key(name: &str) -> String {
 pub struct EffectiveConfigSecret {
     /// The namespace and name of the Secret.
     pub key: ObjectKey,
-    /// The UID of the Secret, a precondition for its deletion.
-    pub uid: String,
     /// The `resourceVersion` of the Secret, a precondition for its deletion.
     pub version: String,
     /// The full hash of the content, according to the annotation.
@@ -189,7 +190,6 @@ impl EffectiveConfigSecret {
     pub fn of(secret: &PartialObjectMeta<Secret>) -> Self {
         Self {
             key: ObjectKey::of(secret),
-            uid: secret.uid().unwrap_or_default(),
             version: secret.resource_version().unwrap_or_default(),
             hash: secret.annotations().get(HASH_ANNOTATION).cloned().unwrap_or_default(),
         }

@@ -45,7 +45,7 @@ mod tests {
 
     fn kept(name: &str) -> EffectiveConfigSecret {
         let key = ObjectKey::new("telemetry", name);
-        EffectiveConfigSecret { key, uid: "uid".into(), version: "1".into(), hash: "hash".into() }
+        EffectiveConfigSecret { key, version: "1".into(), hash: "hash".into() }
     }
 
     #[test]

@@ -349,12 +349,8 @@ mod tests {
         let all = agents([agent(1, "shop", "False", 1), agent(2, "bank", "False", 1)]);
         let (mut planner, mut liveness) = (CleanupPlanner::default(), ReplicaLiveness::default());
         planner.update_matching_rules(&catalog(&[], 1), &all);
-        let secret = EffectiveConfigSecret {
-            key: ObjectKey::new("shop", "unused"),
-            uid: "uid".into(),
-            version: "1".into(),
-            hash: "hash".into(),
-        };
+        let secret =
+            EffectiveConfigSecret { key: ObjectKey::new("shop", "unused"), version: "1".into(), hash: "hash".into() };
         planner.record_refusal(key(&all[0]), start);
         planner.record_refusal(secret.key.clone(), start);
         for (second, expected) in

@@ -16,7 +16,7 @@ use crate::{
 /// How long members may take to answer. An old supervisor never answers if it already has the offered content.
 const PROGRESS_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
 /// How long the agents that a new fleet selects may take to join it.
-const JOINING: SignedDuration = SignedDuration::from_secs(5);
+const JOIN_PERIOD: SignedDuration = SignedDuration::from_secs(5);
 /// The number of members for each tolerated rejection: 2 % of the members may reject a revision.
 const MEMBERS_PER_TOLERATED_FAILURE: i64 = 50;
 
@@ -56,7 +56,7 @@ pub fn advance(status: &mut AgentFleetStatus, counters: &FleetCounters, now: Tim
     let Some(rollout) = status.rollout.as_mut() else { return };
     let elapsed = rollout.started_at.as_ref().map_or(PROGRESS_DEADLINE, |start| now.duration_since(start.0));
     // While agents join a new fleet, any number of answers may be missing.
-    let awaited = if rollout.epoch == 1 && elapsed < JOINING { i64::MAX } else { counters.unanswered };
+    let awaited = if rollout.epoch == 1 && elapsed < JOIN_PERIOD { i64::MAX } else { counters.unanswered };
     let (failed, members) = (counters.counts.failed, counters.counts.matched);
     let is_decided = !is_tolerated(failed, members) || is_tolerated(failed.saturating_add(awaited), members);
     if is_decided || elapsed >= PROGRESS_DEADLINE {
@@ -79,7 +79,7 @@ pub fn is_progressing(status: &AgentFleetStatus) -> bool {
 pub fn time_to_deadline(status: &AgentFleetStatus, now: Timestamp) -> Option<Duration> {
     let rollout = status.rollout.as_ref().filter(|_| is_progressing(status))?;
     let elapsed = now.duration_since(rollout.started_at.as_ref()?.0);
-    [JOINING, PROGRESS_DEADLINE].into_iter().find_map(|deadline| Duration::try_from(deadline - elapsed).ok())
+    [JOIN_PERIOD, PROGRESS_DEADLINE].into_iter().find_map(|deadline| Duration::try_from(deadline - elapsed).ok())
 }
 
 /// Returns one agent and its error if more members have failed to apply the offered revision than the fleet tolerates.

@@ -24,16 +24,16 @@ const MAX_WARNINGS: usize = 8;
 /// The validation result of the files. It does not contain their bodies, because it is kept until the RemoteConfig
 /// changes.
 #[derive(Clone, Debug)]
-pub struct ExaminedRemoteConfig {
+pub struct InspectionSummary {
     reasons: Vec<(RemoteConfigReason, String)>,
     /// A status with the description of the files, if all of them are valid.
     files: Option<RemoteConfigResourceStatus>,
 }
 
-impl ExaminedRemoteConfig {
+impl InspectionSummary {
     /// Creates the result of a validation.
     #[must_use]
-    pub fn inspected(inspection: &Inspection) -> Self {
+    pub fn of(inspection: &Inspection) -> Self {
         let files = || RemoteConfigResourceStatus {
             hash: inspection.hash().map(|hash| hash.short()),
             size: i64::try_from(inspection.bytes()).ok(),
@@ -64,7 +64,7 @@ pub struct UsingFleet {
 #[must_use]
 pub fn plan(
     remote_config: &RemoteConfig,
-    examined: &ExaminedRemoteConfig,
+    summary: &InspectionSummary,
     fleets: &[UsingFleet],
     now: Timestamp,
 ) -> Option<StatusUpdate> {
@@ -77,10 +77,10 @@ pub fn plan(
     status.fleets = fleets.iter().take(MAX_LISTED_FLEETS).map(|it| it.name.clone()).collect();
     let warnings: BTreeSet<&String> = fleets.iter().flat_map(|it| &it.warnings).collect();
     status.warnings = warnings.into_iter().take(MAX_WARNINGS).cloned().collect();
-    if let Some(RemoteConfigResourceStatus { hash, size, files, .. }) = &examined.files {
+    if let Some(RemoteConfigResourceStatus { hash, size, files, .. }) = &summary.files {
         (status.hash, status.size, status.files) = (hash.clone(), *size, files.clone());
     }
-    let mut reasons = examined.reasons.clone();
+    let mut reasons = summary.reasons.clone();
     if let [(reason @ RemoteConfigReason::Valid, message)] = &mut reasons[..] {
         let (found, text) =
             not_ready_reason(&previous, &status, fleets).unwrap_or_else(|| (*reason, std::mem::take(message)));
@@ -151,35 +151,35 @@ mod tests {
         .expect("a RemoteConfig")
     }
 
-    fn examined(remote_config: &RemoteConfig) -> ExaminedRemoteConfig {
-        ExaminedRemoteConfig::inspected(&inspect(&remote_config.spec, &ResolvedReferences::new()))
+    fn summary(remote_config: &RemoteConfig) -> InspectionSummary {
+        InspectionSummary::of(&inspect(&remote_config.spec, &ResolvedReferences::new()))
     }
 
     /// Returns the status after a plan, and the reasons of its events. A plan never removes a field from a valid
     /// status, so it is enough to replace single fields.
     fn applied(
         remote_config: &RemoteConfig,
-        examined: &ExaminedRemoteConfig,
+        summary: &InspectionSummary,
         fleets: &[&str],
     ) -> (Value, Vec<&'static str>) {
         let fleets: Vec<UsingFleet> =
             fleets.iter().map(|name| UsingFleet { name: (*name).into(), ..UsingFleet::default() }).collect();
-        applied_in(remote_config, examined, &fleets)
+        applied_in(remote_config, summary, &fleets)
     }
 
     fn applied_in(
         remote_config: &RemoteConfig,
-        examined: &ExaminedRemoteConfig,
+        summary: &InspectionSummary,
         fleets: &[UsingFleet],
     ) -> (Value, Vec<&'static str>) {
-        let plan = plan(remote_config, examined, fleets, NOON).unwrap_or_default();
+        let plan = plan(remote_config, summary, fleets, NOON).unwrap_or_default();
         let mut status = serde_json::to_value(&remote_config.status).expect("JSON");
         for (field, value) in plan.patch.as_object().into_iter().flatten() {
             status[field] = value.clone();
         }
         let mut after = remote_config.clone();
         after.status = Some(serde_json::from_value(status.clone()).expect("a status"));
-        let again = self::plan(&after, examined, fleets, NOON + jiff::SignedDuration::from_secs(9));
+        let again = self::plan(&after, summary, fleets, NOON + jiff::SignedDuration::from_secs(9));
         assert_eq!(again, None, "the second plan is empty");
         (status, plan.events.iter().map(|event| event.reason).collect())
     }
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn valid_remote_config_is_ready_and_lists_files_and_fleets() {
         let good = remote_config("receivers: {otlp: }", &json!({"observedGeneration": -1}));
-        let (status, events) = applied(&good, &examined(&good), &["core", "edge"]);
+        let (status, events) = applied(&good, &summary(&good), &["core", "edge"]);
         assert_eq!(conditions(&status), ["Ready=Valid"]);
         assert_eq!((&status["observedGeneration"], &status["size"]), (&json!(3), &json!(19)));
         assert_eq!(status["fleets"], json!(["core", "edge"]));
@@ -211,7 +211,7 @@ mod tests {
             ..UsingFleet::default()
         };
         let fleets = [warning("core", "kafka"), warning("edge", "kafka"), warning("lab", "debug")];
-        let (status, events) = applied_in(&good, &examined(&good), &fleets);
+        let (status, events) = applied_in(&good, &summary(&good), &fleets);
         assert_eq!(status["warnings"], json!(["debug", "kafka"]));
         assert_eq!(conditions(&status), ["Ready=Valid"]);
         assert_eq!(status["conditions"][0]["message"], "warning: debug (1 more in status.warnings)");
@@ -221,7 +221,7 @@ mod tests {
     /// Returns the status after a plan for valid files that these fleets use.
     fn after(status: &Value, fleets: &[UsingFleet]) -> Value {
         let good = remote_config("receivers: {otlp: }", status);
-        applied_in(&good, &examined(&good), fleets).0
+        applied_in(&good, &summary(&good), fleets).0
     }
 
     fn using(fleet: &str, verdict: RolloutVerdict, rolled_out_at: Timestamp) -> UsingFleet {
@@ -281,21 +281,21 @@ mod tests {
             ("no members", Accepted, "Ready=Valid"),
             ("agents come later, and refuse what was edited", Rejected(String::new()), "Ready=AgentsFailed"),
         ] {
-            let status = applied_in(&edited_alone, &examined(&edited_alone), &[using("edge", verdict, NOON)]).0;
+            let status = applied_in(&edited_alone, &summary(&edited_alone), &[using("edge", verdict, NOON)]).0;
             assert_eq!(conditions(&status)[0], expected, "{case}");
             edited_alone = edited(&status);
         }
         let edited = edited(&accepted);
         let waiting = [using("edge", Pending(String::new()), later)];
-        assert_eq!(conditions(&applied_in(&edited, &examined(&edited), &waiting).0)[0], "Ready=RollingOut");
+        assert_eq!(conditions(&applied_in(&edited, &summary(&edited), &waiting).0)[0], "Ready=RollingOut");
     }
 
     #[test]
     fn invalid_remote_config_reports_the_line_and_keeps_the_last_valid_hash() {
         let good = remote_config("receivers: {otlp: }", &json!({"observedGeneration": -1}));
-        let (status, _) = applied(&good, &examined(&good), &["edge"]);
+        let (status, _) = applied(&good, &summary(&good), &["edge"]);
         let broken = remote_config("receivers:\n  otlp: [", &status);
-        let (after, events) = applied(&broken, &examined(&broken), &["edge"]);
+        let (after, events) = applied(&broken, &summary(&broken), &["edge"]);
         assert_eq!(conditions(&after), ["Ready=InvalidYaml", "Stalled=InvalidYaml"]);
         assert!(
             after["conditions"][0]["message"]
@@ -304,7 +304,7 @@ mod tests {
         );
         assert_eq!((&after["hash"], events), (&status["hash"], vec!["InvalidYaml"]));
         let fixed = remote_config("receivers: {otlp: }", &after);
-        assert_eq!(applied(&fixed, &examined(&fixed), &["edge"]).1, ["Valid"]);
+        assert_eq!(applied(&fixed, &summary(&fixed), &["edge"]).1, ["Valid"]);
     }
 
     #[test]
@@ -313,7 +313,7 @@ mod tests {
         unreadable.spec.files[0].body_from =
             serde_json::from_value(json!({"secretKeyRef": {"name": "a", "key": "b"}})).unwrap();
         let refused = (CredentialReference::secret("a", "b"), Err(UnresolvedReference::Unreadable("403".into())));
-        let why = ExaminedRemoteConfig::inspected(&inspect(&unreadable.spec, &[refused].into()));
+        let why = InspectionSummary::of(&inspect(&unreadable.spec, &[refused].into()));
         let (status, events) = applied(&unreadable, &why, &[]);
         assert_eq!(conditions(&status), ["Ready=ReferenceNotReadable", "Reconciling=ReferenceNotReadable"]);
         assert_eq!(events, ["ReferenceNotReadable"]);

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use jiff::Timestamp;
 use kube::{ResourceExt as _, runtime::controller::Action};
 
-use super::plan::{ExaminedRemoteConfig, UsingFleet, plan};
+use super::plan::{InspectionSummary, UsingFleet, plan};
 use crate::{
     api::{agent_fleet::AgentFleet, remote_config::RemoteConfig},
     controllers::{
@@ -30,11 +30,11 @@ async fn reconcile(remote_config: Arc<RemoteConfig>, context: Arc<LeaderContext>
         return Ok(Action::requeue(delay));
     }
     let object = Arc::clone(&remote_config);
-    let examine = move |references: &_| ExaminedRemoteConfig::inspected(&inspect(&object.spec, references));
-    let examined = context.remote_configs.compute(&inputs, examine).await?;
+    let summarise = move |references: &_| InspectionSummary::of(&inspect(&object.spec, references));
+    let summary = context.remote_configs.compute(&inputs, summarise).await?;
     let fleets: Option<Vec<_>> = fleets.iter().map(|fleet| observe_fleet(fleet, &inputs, &context)).collect();
     let Some(fleets) = fleets else { return Ok(Action::requeue(FLEET_DELAY)) };
-    let update = plan(&remote_config, &examined, &fleets, Timestamp::now());
+    let update = plan(&remote_config, &summary, &fleets, Timestamp::now());
     context.remote_configs.apply(&remote_config, update, &context.replica).await
 }
 

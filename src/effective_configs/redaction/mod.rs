@@ -32,14 +32,17 @@ pub fn redact<'f>(text: &str, fleets: &(impl Iterator<Item = &'f FleetEntry> + C
         let user = secret_url_parts(value).map_or("", |(user, _)| user);
         let without_user =
             if user.is_empty() { Cow::Borrowed(value) } else { value.replacen(user, REDACTED, 1).into() };
-        let hidden = scrub(&without_user, fleets.clone());
+        let hidden = redact_known_secrets(&without_user, fleets.clone());
         (hidden != value).then(|| hidden.into_owned())
     });
     serde_saphyr::to_string(&document).ok()
 }
 
 /// Redacts all secrets of these fleets in a text.
-pub(super) fn scrub<'t, 'f>(text: &'t str, fleets: impl Iterator<Item = &'f FleetEntry>) -> Cow<'t, str> {
+pub(super) fn redact_known_secrets<'t, 'f>(
+    text: &'t str,
+    fleets: impl Iterator<Item = &'f FleetEntry>,
+) -> Cow<'t, str> {
     fleets.fold(Cow::Borrowed(text), |text, fleet| match text {
         Cow::Borrowed(text) => fleet.redact(text),
         Cow::Owned(text) => Cow::Owned(fleet.redact(&text).into_owned()),

@@ -3,7 +3,7 @@
 use super::selector_overlap::are_mutually_exclusive;
 use crate::api::{agent_fleet::RemoteConfigEntry, remote_config::ConfigFile};
 
-/// Maximum number of clashes to report. The author fixes the first ones first.
+/// Maximum number of clashes to report.
 const MAX_CLASHES: usize = 8;
 
 /// An entry of a fleet, with the files of its `RemoteConfig`.

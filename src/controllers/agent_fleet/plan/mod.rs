@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Number of digits in the short form of a revision's hash.
-const SHORT: usize = 10;
+const SHORT_HASH_DIGITS: usize = 10;
 
 /// The reason of the event for a new revision.
 const REVISION_CREATED: &str = "RevisionCreated";
@@ -113,7 +113,7 @@ pub fn plan(fleet: &AgentFleet, observed: &ObservedFleetState<'_>, now: Timestam
 }
 
 fn short(hash: &str) -> &str {
-    hash.get(..SHORT).unwrap_or(hash)
+    hash.get(..SHORT_HASH_DIGITS).unwrap_or(hash)
 }
 
 fn is_offered(status: &AgentFleetStatus, target: &str) -> bool {

@@ -1,4 +1,4 @@
-//! Validates certificates and private keys. The errors follow the name of the reference, and never quote a value.
+//! Validates certificates and private keys. Callers prefix each error with the reference. No error quotes a value.
 
 use rustls::{Error as TlsError, crypto::aws_lc_rs::default_provider, sign::CertifiedKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
