@@ -36,7 +36,7 @@ use crate::{
         certificate_cache::CertificateCache, client_verifier::ClientCertificateError, key::KeyId,
         trust_store::TrustStore,
     },
-    fleets::{CatalogHandle, EnrollingClient},
+    fleets::{EnrollingClient, FleetCache},
     kubernetes::{ObjectKey, events::Publisher},
     log_limiter::{LogLimiter, MAX_KINDS},
 };
@@ -57,7 +57,7 @@ pub(super) struct CredentialSnapshot {
 /// to review a token of a ServiceAccount.
 pub struct Authenticator {
     pub(super) publisher: Publisher,
-    pub(super) catalog: Arc<CatalogHandle>,
+    pub(super) fleet_cache: Arc<FleetCache>,
     pub(super) trust: TrustStore,
     certificates: CertificateCache,
     credentials: ArcSwap<CredentialSnapshot>,
@@ -83,20 +83,20 @@ impl fmt::Debug for Authenticator {
 }
 
 impl Authenticator {
-    /// Creates an authenticator for the agents of the fleets in `catalog`. It knows no credentials from Secrets until
+    /// Creates an authenticator for the agents of these fleets. It knows no credentials from Secrets until
     /// [`Self::run`] is called. `client` sends `TokenReviews` and must not retry by itself.
     #[must_use]
     pub fn new(
         client: Client,
         publisher: Publisher,
-        catalog: Arc<CatalogHandle>,
+        fleet_cache: Arc<FleetCache>,
         trust: TrustStore,
         certificates: CertificateCache,
     ) -> Arc<Self> {
         let metrics = AuthenticationMetrics::default();
         Arc::new(Self {
             publisher,
-            catalog,
+            fleet_cache,
             trust,
             certificates,
             credentials: ArcSwap::default(),
@@ -302,7 +302,7 @@ impl Authenticator {
             return Err(AuthenticationError::Expired);
         }
         let audiences: BTreeSet<_> = claims.audiences.iter().filter_map(|text| parse_audience(text)).collect();
-        if !self.catalog.load().admits(EnrollingClient { identity: &claims.account, audiences: Some(&audiences) }) {
+        if !self.fleet_cache.load().admits(EnrollingClient { identity: &claims.account, audiences: Some(&audiences) }) {
             return Err(AuthenticationError::NotAdmitted);
         }
         let attempt = PendingAttempt { authenticator: self, remote };
@@ -329,7 +329,7 @@ impl Authenticator {
     }
 
     fn is_admitted(&self, principal: &Principal) -> bool {
-        self.catalog.load().admits(EnrollingClient::from(principal))
+        self.fleet_cache.load().admits(EnrollingClient::from(principal))
     }
 
     fn check_failure_limit(&self, remote: SocketAddr, now: Instant) -> Result<(), AuthenticationError> {

@@ -21,7 +21,7 @@ impl Authenticator {
 
     /// Publishes an event on a fleet, unless there was one with the same reason in the last five minutes.
     pub(super) fn publish_event(&self, namespace: &str, fleet: &str, event: Transition) {
-        let Some(fleet) = self.catalog.load().fleet(namespace, fleet).map(Arc::clone) else { return };
+        let Some(fleet) = self.fleet_cache.load().fleet(namespace, fleet).map(Arc::clone) else { return };
         let kind = (fleet.uid.clone(), event.reason);
         if self.event_limiter.record(kind, &(), opamp_server::now().instant).is_none() {
             return;

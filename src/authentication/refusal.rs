@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     api::{enrollment::EnrollmentMethod, identity::Identity},
-    fleets::Catalog,
+    fleets::FleetSnapshot,
     kubernetes::events::{Severity, Transition},
 };
 
@@ -40,7 +40,7 @@ impl Authenticator {
             return ConnectionRefusal::Unavailable { message };
         }
         // The response is the same for all other errors.
-        let challenge = challenge(&self.catalog.load());
+        let challenge = challenge(&self.fleet_cache.load());
         ConnectionRefusal::Unauthorized { challenge, message: "a valid credential is required" }
     }
 
@@ -80,8 +80,8 @@ fn bound_fleet(identity: &Identity) -> Option<(String, String)> {
 }
 
 /// Returns the value of `WWW-Authenticate`. It lists passwords only if a fleet accepts them.
-fn challenge(catalog: &Catalog) -> &'static str {
-    let accepts_passwords = catalog.fleets().any(|fleet| fleet.enrollment.methods().contains(&EnrollmentMethod::Basic));
+fn challenge(fleets: &FleetSnapshot) -> &'static str {
+    let accepts_passwords = fleets.iter().any(|fleet| fleet.enrollment.methods().contains(&EnrollmentMethod::Basic));
     if accepts_passwords {
         "Bearer realm=\"opamp\", Basic realm=\"opamp\", charset=\"UTF-8\""
     } else {

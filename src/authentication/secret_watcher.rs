@@ -26,7 +26,7 @@ use crate::{
     },
     authentication::principal::Principal,
     certificates::client_ca_owners::ClientCaOwners,
-    fleets::{Catalog, FleetEntry},
+    fleets::{FleetEntry, FleetSnapshot},
     kubernetes::{ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
 };
 
@@ -63,7 +63,7 @@ impl Authenticator {
         let passwords = watch_config().fields(&format!("type={BASIC_TYPE}")).labels(FLEET_LABEL);
         let mut tokens = watches.watch_scope::<Secret>(&scope, &tokens).ready_chunks(MAX_EVENT_BATCH);
         let mut passwords = watches.watch_scope::<Secret>(&scope, &passwords).ready_chunks(MAX_EVENT_BATCH);
-        let (mut fleets, mut synced) = (self.catalog.generation(), self.catalog.synced());
+        let (mut fleets, mut synced) = (self.fleet_cache.generation(), self.fleet_cache.synced());
         let (mut trust, mut sweep) = (self.trust.subscribe_to_changes(), interval(AUDIT_SWEEP_INTERVAL));
         let mut secrets = WatchedSecrets {
             tokens: ObjectCache::new(scope.parts()),
@@ -100,10 +100,10 @@ impl WatchedSecrets {
     /// Passes the credentials to the authenticator.
     fn publish(&mut self, authenticator: &Authenticator, watches: &WatchClient) {
         // Read before the fleets: otherwise the last fleets could arrive in between, and their CAs would be missed.
-        let has_fleets = *authenticator.catalog.synced().borrow();
-        let catalog = authenticator.catalog.load();
-        self.watch_cas(&catalog, watches);
-        let (cas, unusable) = self.fleet_cas(&catalog, &authenticator.trust.snapshot().client_ca_owners);
+        let has_fleets = *authenticator.fleet_cache.synced().borrow();
+        let fleets = authenticator.fleet_cache.load();
+        self.watch_cas(&fleets, watches);
+        let (cas, unusable) = self.fleet_cas(&fleets, &authenticator.trust.snapshot().client_ca_owners);
         let named = cas.iter().map(|ca| (ca.issuer.fields.key, ca.fleet.namespace.clone())).collect();
         let tokens: Vec<_> = self.tokens.iter().filter_map(|(_, holder)| holder.as_ref()).collect();
         let passwords: Vec<_> = self.passwords.iter().filter_map(|(_, holder)| holder.as_ref()).collect();
@@ -128,8 +128,8 @@ impl WatchedSecrets {
     }
 
     /// Watches the Secrets with CAs that fleets name now, and stops all other watches for CAs.
-    fn watch_cas(&mut self, catalog: &Catalog, watches: &WatchClient) {
-        let (wanted, left_out) = apply_watch_limit(catalog.fleets().flat_map(|fleet| ca_secrets(fleet)).collect());
+    fn watch_cas(&mut self, fleets: &FleetSnapshot, watches: &WatchClient) {
+        let (wanted, left_out) = apply_watch_limit(fleets.iter().flat_map(|fleet| ca_secrets(fleet)).collect());
         let mut open = std::mem::take(&mut self.ca_watches);
         self.cas.retain(|key, _| open.contains_key(key) && wanted.contains(key));
         for key in wanted {
@@ -140,10 +140,14 @@ impl WatchedSecrets {
     }
 
     /// Returns the CAs that the fleets can use, and the Secrets that users must fix.
-    fn fleet_cas(&self, catalog: &Catalog, owners: &ClientCaOwners) -> (Vec<FleetCa>, BTreeMap<ObjectKey, String>) {
+    fn fleet_cas(
+        &self,
+        fleets: &FleetSnapshot,
+        owners: &ClientCaOwners,
+    ) -> (Vec<FleetCa>, BTreeMap<ObjectKey, String>) {
         let unusable = self.cas.iter().filter_map(|(key, read)| Some((key.clone(), read.clone().err()?)));
         let (mut cas, mut unusable) = (Vec::new(), unusable.collect::<BTreeMap<_, _>>());
-        for (fleet, key) in catalog.fleets().flat_map(|fleet| ca_secrets(fleet).map(move |key| (fleet, key))) {
+        for (fleet, key) in fleets.iter().flat_map(|fleet| ca_secrets(fleet).map(move |key| (fleet, key))) {
             for issuer in self.cas.get(&key).into_iter().flatten().flatten().cloned() {
                 match owners.owned_since(issuer.fields.key, &fleet.namespace) {
                     Ok(owned_since) => cas.push(FleetCa { owned_since, fleet: Arc::clone(fleet), issuer }),

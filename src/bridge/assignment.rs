@@ -15,7 +15,7 @@ use crate::{
     },
     api::agent::AssignedRevision,
     fleets::{
-        Assignment, AssignmentInput, AssignmentOutcome, Catalog, FleetEntry, UnmatchedReason,
+        Assignment, AssignmentInput, AssignmentOutcome, FleetEntry, FleetSnapshot, UnmatchedReason,
         offers::connection_settings::MemberConnectionSettings,
     },
     revisions::{connection_settings::FrozenCertificate, revision::RevisionHash},
@@ -34,7 +34,7 @@ const MAX_PREVIOUS_FLEETS: usize = 4;
 pub struct AgentAssignment {
     /// `None` until the first look-up.
     assignment: Option<Arc<Assignment>>,
-    /// The generation of the catalog that the assignment is based on. `None` if the assignment is outdated.
+    /// The generation of the fleets that the assignment is based on. `None` if the assignment is outdated.
     generation: Option<u64>,
     /// The assignment that the status shows.
     shown: Option<Arc<Assignment>>,
@@ -104,20 +104,20 @@ impl AgentAssignment {
     /// that are older than the current one.
     pub fn refresh(
         &mut self,
-        catalog: &Catalog,
+        fleets: &FleetSnapshot,
         input: &AssignmentInput<'_>,
         seen: Option<&RevisionSummary>,
         now: Instant,
     ) -> AssignmentUpdate {
-        if self.generation.is_none_or(|generation| generation < catalog.generation()) {
-            let next = catalog.assign(input);
+        if self.generation.is_none_or(|generation| generation < fleets.generation()) {
+            let next = fleets.assign(input);
             if let Some(previous) = self.fleet().cloned()
                 && !matches!(&next, Assignment::Matched(next, _) if previous.offers_same_as(next))
             {
                 self.keep_previous_fleet(previous);
             }
             self.assignment = Some(Arc::new(next));
-            self.generation = Some(catalog.generation());
+            self.generation = Some(fleets.generation());
         } else if self.unsettled_since.is_none() {
             return AssignmentUpdate::default();
         }
@@ -229,9 +229,9 @@ impl AgentAssignment {
     /// Returns the fleets whose secrets the agent may quote: the current and previous states of its own fleet. While
     /// the fleet is unknown, returns all fleets, because the agent may have been a member of any of them before this
     /// process started.
-    pub fn quotable(&self, catalog: &Catalog) -> Vec<Arc<FleetEntry>> {
+    pub fn quotable(&self, fleets: &FleetSnapshot) -> Vec<Arc<FleetEntry>> {
         let own = self.fleet();
-        let others = catalog.fleets().filter(|_| own.is_none());
+        let others = fleets.iter().filter(|_| own.is_none());
         let all = own.into_iter().chain(&self.previous_fleets).chain(others);
         all.filter(|fleet| fleet.has_secrets()).cloned().collect()
     }

@@ -1,4 +1,4 @@
-//! Updates sessions when the catalog, an Agent object, a certificate or a credential changes, and when a deadline
+//! Updates sessions when a fleet, an Agent object, a certificate or a credential changes, and when a deadline
 //! expires.
 
 use std::{
@@ -66,7 +66,8 @@ impl Bridge {
 
     /// Follows changes that can affect offers, and all deadlines.
     async fn follow_offers(&self) {
-        let (mut generation, mut trust) = (self.parts.catalog.generation(), self.parts.trust.subscribe_to_changes());
+        let (mut generation, mut trust) =
+            (self.parts.fleet_cache.generation(), self.parts.trust.subscribe_to_changes());
         let mut server_certificate = self.parts.listener.subscribe();
         let mut sweep = interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -31,7 +31,7 @@ struct ConnectionState {
     connection: Arc<Connection>,
     /// The agents on this connection, in ascending order.
     agents: Vec<InstanceUid>,
-    /// The generation of the catalog when the offers of all these agents were last checked.
+    /// The generation of the fleets when the offers of all these agents were last checked.
     generation: u64,
     due: Option<Box<PendingPushes>>,
 }
@@ -126,7 +126,7 @@ impl Connections {
         });
     }
 
-    /// Takes the pending pushes of a connection. If the catalog has a new generation, the offers of all agents must be
+    /// Takes the pending pushes of a connection. If the fleets have a new generation, the offers of all agents must be
     /// checked, otherwise only those of the agents that were passed to [`Self::wake`]. A gateway may be woken for each
     /// of its thousand agents.
     pub fn take_due(&self, connection: ConnectionId, generation: u64) -> PendingPushes {
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn take_due_returns_woken_agents_and_all_agents_after_a_catalog_change() {
+    fn take_due_returns_woken_agents_and_all_agents_after_a_fleet_change() {
         let connections = Connections::default();
         let gateway = connection(1);
         let mut uids: Vec<_> = (0..10).map(|_| InstanceUid::generate()).collect();

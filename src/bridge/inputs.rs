@@ -17,7 +17,7 @@ use crate::{
         serial::Serial,
         trust_store::TrustSnapshot,
     },
-    fleets::{Catalog, FleetEntry},
+    fleets::{FleetEntry, FleetSnapshot},
     kubernetes::leases::HolderIdentity,
 };
 
@@ -43,7 +43,7 @@ pub struct AgentInputs<'a> {
     pub settings: &'a BridgeSettings,
     pub listener: &'a ServerCertificate,
     pub shared_offers: &'a SharedOffers,
-    pub catalog: Arc<Catalog>,
+    pub fleets: Arc<FleetSnapshot>,
     pub trust: Arc<TrustSnapshot>,
     /// The agent's objects in all namespaces.
     pub objects: Vec<Arc<AgentSummary>>,

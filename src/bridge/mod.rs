@@ -55,7 +55,7 @@ use crate::{
     authentication::audit::AccessAuditLog,
     certificates::{audit::CertificateAuditLog, certificate_cache::CertificateCache, trust_store::TrustStore},
     effective_configs::Store,
-    fleets::CatalogHandle,
+    fleets::FleetCache,
     log_limiter::{LogLimiter, MAX_KINDS},
 };
 
@@ -73,7 +73,7 @@ const WRITE_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 /// The dependencies of a bridge.
 pub struct BridgeDependencies {
     /// The fleets and what they offer.
-    pub catalog: Arc<CatalogHandle>,
+    pub fleet_cache: Arc<FleetCache>,
     /// The cache of Agent objects.
     pub agent_cache: AgentCache,
     /// Writes the status of agents.

@@ -81,7 +81,7 @@ impl Agents for Bridge {
     }
 
     fn pending_messages(&self, connection: &Arc<Connection>, _now: Now) -> Exchange {
-        let due = self.connections.take_due(connection.id, self.parts.catalog.load().generation());
+        let due = self.connections.take_due(connection.id, self.parts.fleet_cache.load().generation());
         let (mut send, client) = (due.outbox, AgentClient::of(connection));
         for slot in due.agents.into_iter().filter_map(|uid| self.sessions.find(uid)) {
             send.extend(self.update_slot(&slot, Some(&client), |update| update.push(connection.id)).1);

@@ -15,7 +15,7 @@ use crate::{
         ca::CertificateAuthority, certificate_cache::CertificateCache, config_maps::TrustedAuthorities, key::KeyId,
         metrics::CertificateMetrics, trust_store::TrustStore,
     },
-    fleets::CatalogHandle,
+    fleets::FleetCache,
     kubernetes::{ObjectKey, WatchClient},
 };
 
@@ -34,7 +34,7 @@ pub struct CertificateContext {
     /// All Agent objects.
     pub agents: AgentCache,
     /// All fleets.
-    pub catalog: Arc<CatalogHandle>,
+    pub fleet_cache: Arc<FleetCache>,
     /// The Secrets of all agent certificates.
     pub certificates: CertificateCache,
     /// The published CAs and revocations.

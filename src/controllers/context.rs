@@ -18,7 +18,7 @@ use crate::{
     agent_status::agent_cache::AgentCache,
     api::{agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig},
     effective_configs,
-    fleets::{CatalogHandle, Policy},
+    fleets::{FleetCache, Policy},
     kubernetes::{ApiRequests, ObjectKey, Scope, WatchClient, events::Publisher},
     revisions::{compile::CompilationResult, validation::credentials::CredentialFaults},
 };
@@ -42,7 +42,7 @@ pub struct Context {
     /// The maximum number of Agent objects.
     pub max_agents: usize,
     /// The same snapshot of all fleets that the bridge uses, to match disconnected agents.
-    pub catalog: Arc<CatalogHandle>,
+    pub fleet_cache: Arc<FleetCache>,
     /// The Secrets that contain effective configurations.
     pub effective_configs: effective_configs::Store,
     /// Sends requests. The controllers and the bridge of this replica share the write budget.
@@ -70,8 +70,8 @@ impl LeaderContext {
     /// Starts the watches, and waits until all objects are listed. Before that, a missing object may still exist.
     pub async fn load(replica: Arc<Context>, watches: &mut InputWatches) -> Self {
         replica.agents.synced().await;
-        // This cannot fail, because the catalog owns the sender.
-        let _ = replica.catalog.synced().wait_for(|synced| *synced).await;
+        // This cannot fail, because the cache owns the sender.
+        let _ = replica.fleet_cache.synced().wait_for(|synced| *synced).await;
         Self {
             fleets: ReconciledObjects::watch(watches, &replica.metrics).await,
             remote_configs: ReconciledObjects::watch(watches, &replica.metrics).await,

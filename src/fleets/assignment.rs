@@ -1,4 +1,4 @@
-//! The catalog: a snapshot of all fleets. Assigns an agent to a fleet and determines its offer.
+//! A snapshot of all fleets. Assigns an agent to a fleet and determines its offer.
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -12,7 +12,7 @@ use crate::{fleets::offers::connection_settings::MemberConnectionSettings, revis
 
 /// An immutable snapshot of all fleets. A newer snapshot replaces it as a whole.
 #[derive(Debug, Default)]
-pub struct Catalog {
+pub struct FleetSnapshot {
     /// The fleets in order of precedence.
     fleets: Vec<Arc<FleetEntry>>,
     policy: Policy,
@@ -95,7 +95,7 @@ pub enum AssignmentOutcome {
     },
 }
 
-impl Catalog {
+impl FleetSnapshot {
     /// Creates a snapshot of these fleets. `generation` increases with each snapshot of a replica and cannot be
     /// compared between replicas.
     #[must_use]
@@ -111,7 +111,7 @@ impl Catalog {
     }
 
     /// Returns the fleets in order of precedence.
-    pub fn fleets(&self) -> impl Iterator<Item = &Arc<FleetEntry>> {
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<FleetEntry>> {
         self.fleets.iter()
     }
 
@@ -258,8 +258,8 @@ mod tests {
         Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld }
     }
 
-    fn catalog(fleets: Vec<FleetEntry>) -> Catalog {
-        Catalog::new(fleets.into_iter().map(Arc::new).collect(), policy(), 1)
+    fn snapshot(fleets: Vec<FleetEntry>) -> FleetSnapshot {
+        FleetSnapshot::new(fleets.into_iter().map(Arc::new).collect(), policy(), 1)
     }
 
     fn linux() -> Attributes {
@@ -279,11 +279,11 @@ mod tests {
     }
 
     fn fleet_of(
-        catalog: &Catalog,
+        snapshot: &FleetSnapshot,
         attributes: Option<&Attributes>,
         home: Option<&str>,
     ) -> Result<String, UnmatchedReason> {
-        match catalog.assign(&input(attributes, home)) {
+        match snapshot.assign(&input(attributes, home)) {
             Assignment::Unmatched(reason) => Err(reason),
             Assignment::Matched(fleet, _) => Ok(format!("{}/{}", fleet.namespace, fleet.name)),
         }
@@ -310,7 +310,7 @@ mod tests {
             ("elsewhere the best too", vec![a(), high(b())], Some("three"), "two/b"),
             ("selection before all", vec![high(old(selecting(a(), "windows"))), b()], None, "two/b"),
         ] {
-            assert_eq!(fleet_of(&catalog(fleets), Some(&linux()), home).as_deref(), Ok(expected), "{case}");
+            assert_eq!(fleet_of(&snapshot(fleets), Some(&linux()), home).as_deref(), Ok(expected), "{case}");
         }
     }
 
@@ -329,10 +329,10 @@ mod tests {
             ("no selector", vec![windows(), closed], Some(linux()), Err(UnmatchedReason::NoFleetSelects)),
             ("an empty description", vec![everybody()], Some(Attributes::default()), Ok("one/everybody".into())),
         ] {
-            let catalog = catalog(fleets);
-            assert_eq!(fleet_of(&catalog, attributes.as_ref(), None), expected, "{case}");
+            let snapshot = snapshot(fleets);
+            assert_eq!(fleet_of(&snapshot, attributes.as_ref(), None), expected, "{case}");
             assert_eq!(
-                catalog.admits(EnrollingClient::recorded(&Identity::Anonymous)),
+                snapshot.admits(EnrollingClient::recorded(&Identity::Anonymous)),
                 expected != Err(UnmatchedReason::NotAdmitted),
                 "{case}"
             );
@@ -343,9 +343,9 @@ mod tests {
     fn anonymous_agents_join_only_in_permitted_namespaces() {
         let policy = Policy { anonymous: [String::from("two")].into_iter().collect(), ..policy() };
         let fleets = vec![Arc::new(fleet("one", "a")), Arc::new(fleet("two", "b"))];
-        let catalog = Catalog::new(fleets, policy, 1);
-        assert_eq!(fleet_of(&catalog, Some(&linux()), None).as_deref(), Ok("two/b"));
-        assert_eq!(fleet_of(&catalog, Some(&linux()), Some("one")).as_deref(), Ok("two/b"), "not even at home");
+        let snapshot = FleetSnapshot::new(fleets, policy, 1);
+        assert_eq!(fleet_of(&snapshot, Some(&linux()), None).as_deref(), Ok("two/b"));
+        assert_eq!(fleet_of(&snapshot, Some(&linux()), Some("one")).as_deref(), Ok("two/b"), "not even at home");
     }
 
     fn loaded(body: &str, template: TemplateMode, origin: ContentOrigin) -> Arc<LoadedRevision> {
@@ -377,8 +377,8 @@ mod tests {
     }
 
     fn outcome(offering: Offering) -> AssignmentOutcome {
-        let catalog = catalog(vec![FleetEntry { offering, ..fleet("one", "a") }]);
-        match catalog.assign(&input(Some(&linux()), None)) {
+        let snapshot = snapshot(vec![FleetEntry { offering, ..fleet("one", "a") }]);
+        match snapshot.assign(&input(Some(&linux()), None)) {
             Assignment::Unmatched(reason) => panic!("{reason:?}"),
             Assignment::Matched(_, outcome) => outcome,
         }
@@ -424,7 +424,7 @@ mod tests {
             let credentials = Some(Arc::new(Credentials::new("uid", &values)));
             let offering = offering(Some(&loaded), None, Threshold::All);
             let fleet = FleetEntry { offering, credentials: credentials.clone(), ..fleet("one", "a") };
-            let connection = match catalog(vec![fleet]).assign(&input(Some(&linux()), None)) {
+            let connection = match snapshot(vec![fleet]).assign(&input(Some(&linux()), None)) {
                 Assignment::Matched(
                     _,
                     AssignmentOutcome::Offered { connection, .. }

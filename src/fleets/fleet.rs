@@ -1,4 +1,4 @@
-//! A fleet in the catalog: which agents may join it, and what it offers.
+//! One fleet: which agents may join it, and what it offers.
 
 use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
@@ -95,7 +95,7 @@ fn method(identity: &Identity) -> EnrollmentMethod {
     }
 }
 
-/// A fleet as the catalog stores it.
+/// A fleet as the cache stores it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FleetEntry {
     /// The namespace of the fleet.

@@ -1,7 +1,7 @@
 //! Finds the fleet, the revision and the offer for an agent, on every replica.
 //!
 //! Each replica loads the offered revisions ([`LoadedRevision`]) and evaluates selectors and templates itself. A
-//! [`Catalog`] is a snapshot of all fleets and their revisions. [`Catalog::assign`] is a pure function of this snapshot
+//! [`FleetSnapshot`] contains all fleets and their revisions. [`FleetSnapshot::assign`] is a pure function of it
 //! and one agent, so every replica gives the same agent the same answer. Only the [`FleetWatcher`] talks to the API
 //! server. For each change, it replaces the whole snapshot.
 //!
@@ -20,8 +20,8 @@ pub mod fleet_watch;
 pub mod offers;
 pub mod partition;
 
-pub use assignment::{Assignment, AssignmentInput, AssignmentOutcome, Catalog, UnmatchedReason};
+pub use assignment::{Assignment, AssignmentInput, AssignmentOutcome, FleetSnapshot, UnmatchedReason};
 pub use fleet::{AnonymousNamespaces, EnrollingClient, FleetEntry, Policy};
-pub use fleet_watch::{CatalogHandle, FleetWatcher};
+pub use fleet_watch::{FleetCache, FleetWatcher};
 pub use offers::remote_config::LoadedRevision;
 pub use partition::{Bucket, Threshold};

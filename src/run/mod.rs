@@ -37,7 +37,7 @@ use crate::{
     },
     command_line::RunArguments,
     controllers, effective_configs,
-    fleets::{self, CatalogHandle, FleetWatcher},
+    fleets::{self, FleetCache, FleetWatcher},
     kubernetes::{
         Scope,
         events::Publisher,
@@ -158,11 +158,11 @@ impl Operator {
     /// Opens the listener after the Agent objects, the fleets and the credentials are loaded. Otherwise agents could be
     /// offered less than before, and a revoked or superseded certificate would be accepted.
     async fn bind(&self) -> anyhow::Result<Server> {
-        let ServingParts { agents, catalog, trust, certificates, authenticator, bridge, .. } = &self.serving;
+        let ServingParts { agents, fleet_cache, trust, certificates, authenticator, bridge, .. } = &self.serving;
         agents.synced().await;
         self.readiness.mark_available("agents");
         // The senders live as long as the process, so waiting cannot fail.
-        let _ = catalog.synced().wait_for(|synced| *synced).await;
+        let _ = fleet_cache.synced().wait_for(|synced| *synced).await;
         self.readiness.mark_available("fleets");
         let _ = authenticator.synced().wait_for(|synced| *synced).await;
         trust.wait_until_synced().await;
@@ -214,7 +214,7 @@ impl Operator {
 /// The parts that serve agents. Every replica runs them.
 struct ServingParts {
     agents: AgentCache,
-    catalog: Arc<CatalogHandle>,
+    fleet_cache: Arc<FleetCache>,
     writer: StatusWriter,
     effective_configs: effective_configs::Store,
     trust: TrustStore,
@@ -236,17 +236,22 @@ impl ServingParts {
         let writer =
             StatusWriter::new(settings.holder.clone(), &settings.namespace, settings.writer_limits(), writer_metrics);
         let metrics = registry.sub_registry_with_prefix(PREFIX);
-        let catalog_metrics = fleets::fleet_watch::CatalogMetrics::register(metrics);
-        let (fleet_watcher, catalog) =
-            FleetWatcher::new(settings.watches.clone(), scope.clone(), settings.policy(), catalog_metrics);
+        let fleet_metrics = fleets::fleet_watch::FleetMetrics::register(metrics);
+        let (fleet_watcher, fleet_cache) =
+            FleetWatcher::new(settings.watches.clone(), scope.clone(), settings.policy(), fleet_metrics);
         let effective_configs = effective_configs::Store::new(scope.clone(), writer.requests());
         let publisher = Publisher::new(client.clone(), &settings.holder.replica);
-        let authenticator =
-            Authenticator::new(client.clone(), publisher, Arc::clone(&catalog), trust.clone(), certificates.clone());
+        let authenticator = Authenticator::new(
+            client.clone(),
+            publisher,
+            Arc::clone(&fleet_cache),
+            trust.clone(),
+            certificates.clone(),
+        );
         authenticator.register_metrics(metrics);
         let requests = CertificateRequestSubmitter::new(client.clone(), certificates.clone(), trust.clone());
         let dependencies = bridge::BridgeDependencies {
-            catalog: Arc::clone(&catalog),
+            fleet_cache: Arc::clone(&fleet_cache),
             agent_cache: agents.clone(),
             writer: writer.clone(),
             effective_configs: effective_configs.clone(),
@@ -257,7 +262,7 @@ impl ServingParts {
             listener,
         };
         let bridge = Bridge::new(settings.bridge(), dependencies, bridge::SessionMetrics::register(metrics));
-        let parts = Self { agents, catalog, writer, effective_configs, trust, certificates, authenticator, bridge };
+        let parts = Self { agents, fleet_cache, writer, effective_configs, trust, certificates, authenticator, bridge };
         (parts, fleet_watcher)
     }
 
@@ -281,7 +286,7 @@ impl ServingParts {
             OperatorTask::start_future("certificates of agents", alarm, load_certificates),
             OperatorTask::start_future("credentials", alarm, load_credentials),
             OperatorTask::start_future("cache of Agents", alarm, cache_agents),
-            OperatorTask::start("catalog", alarm, |stop| fleet_watcher.run(stop)),
+            OperatorTask::start("fleets", alarm, |stop| fleet_watcher.run(stop)),
             OperatorTask::start_future("status writer", alarm, write_status),
             OperatorTask::start_future("effective configurations", alarm, store_configs),
             OperatorTask::start("bridge", alarm, |stop| Arc::clone(bridge).run(stop)),
@@ -299,7 +304,7 @@ impl ServingParts {
             policy: settings.policy(),
             agents: self.agents.clone(),
             max_agents: settings.arguments.limits.max_agents,
-            catalog: Arc::clone(&self.catalog),
+            fleet_cache: Arc::clone(&self.fleet_cache),
             effective_configs: self.effective_configs.clone(),
             requests: self.writer.requests(),
             unusable_cas: self.authenticator.unusable_cas(),
@@ -310,7 +315,7 @@ impl ServingParts {
                 cluster: settings.arguments.cluster_name.clone(),
                 server_names: settings.server_names(),
                 agents: self.agents.clone(),
-                catalog: Arc::clone(&self.catalog),
+                fleet_cache: Arc::clone(&self.fleet_cache),
                 certificates: self.certificates.clone(),
                 trust: self.trust.clone(),
                 metrics: certificates::metrics::CertificateMetrics::register(metrics),

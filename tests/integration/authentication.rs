@@ -8,7 +8,7 @@ use opamp_operator::{
     api::agent_fleet::AgentFleet,
     authentication::{Authenticator, principal::Principal},
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
-    fleets::{CatalogHandle, FleetEntry, Policy, fleet::Offering},
+    fleets::{FleetCache, FleetEntry, Policy, fleet::Offering},
     kubernetes::{Scope, WatchClient, client_without_retry, events::Publisher},
 };
 use opamp_server::{ConnectionRefusal, Peer, Protection};
@@ -28,12 +28,12 @@ fn fleet(namespace: &str, enrollment: &serde_json::Value) -> Arc<FleetEntry> {
 async fn authenticator(config: &Config, fleets: Vec<Arc<FleetEntry>>, stop: &CancellationToken) -> Arc<Authenticator> {
     let client: Client = client_without_retry(config).unwrap();
     let publisher = Publisher::new(client.clone(), "replica");
-    let catalog = CatalogHandle::fixed(fleets, Policy::default());
+    let fleet_cache = FleetCache::fixed(fleets, Policy::default());
     let certificates = CertificateCache::new(&Scope::All);
     let trust = TrustStore::new();
     let load_trust = trust.clone().run(WatchClient::new(config).unwrap(), "default".into());
     tokio::spawn(stop.clone().run_until_cancelled_owned(load_trust));
-    let authenticator = Authenticator::new(client, publisher, catalog, trust, certificates);
+    let authenticator = Authenticator::new(client, publisher, fleet_cache, trust, certificates);
     let run = Arc::clone(&authenticator).run(WatchClient::new(config).unwrap(), Scope::All);
     tokio::spawn(stop.clone().run_until_cancelled_owned(run));
     authenticator.synced().wait_for(|synced| *synced).await.unwrap();

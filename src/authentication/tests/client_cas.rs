@@ -21,7 +21,7 @@ async fn bench(telemetry: &Ca, bank: &Ca) -> TestAuthenticator {
 /// Lets the fleets of these namespaces name their Secrets. Then records the owners, as the leader does.
 async fn name_cas(bench: &TestAuthenticator, namespaces: &[&str], second: i64) {
     let enrollment = json!({"clientCAs": [{"secretRef": {"name": "ca"}}]});
-    bench.catalog.publish(namespaces.iter().map(|namespace| fleet(namespace, namespace, &enrollment)).collect());
+    bench.fleet_cache.publish(namespaces.iter().map(|namespace| fleet(namespace, namespace, &enrollment)).collect());
     sleep(Duration::from_secs(1)).await;
     let mut owners = bench.trust.snapshot().client_ca_owners.clone();
     owners.record(&bench.authenticator.named_cas().borrow(), at(second));

@@ -27,7 +27,7 @@ use crate::{
     api::agent_fleet::AgentFleet,
     authentication::principal::Principal,
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
-    fleets::{AnonymousNamespaces, CatalogHandle, FleetEntry, Policy, fleet::Offering},
+    fleets::{AnonymousNamespaces, FleetCache, FleetEntry, Policy, fleet::Offering},
     kubernetes::{Scope, events::Publisher},
 };
 
@@ -58,7 +58,7 @@ fn secret(namespace: &str, name: &str, kind: &str, labels: &Value, data: &Value)
 struct TestAuthenticator {
     server: ApiServer,
     authenticator: Arc<Authenticator>,
-    catalog: Arc<CatalogHandle>,
+    fleet_cache: Arc<FleetCache>,
     trust: TrustStore,
     _stop: DropGuard,
 }
@@ -69,17 +69,17 @@ impl TestAuthenticator {
         let server = ApiServer::new();
         secrets.into_iter().for_each(|secret| server.put(secret));
         let anonymous = AnonymousNamespaces::from_iter(["open".to_owned()]);
-        let catalog = CatalogHandle::fixed(fleets, Policy { anonymous, ..Policy::default() });
+        let fleet_cache = FleetCache::fixed(fleets, Policy { anonymous, ..Policy::default() });
         let trust = TrustStore::empty();
         let publisher = Publisher::new(server.client(), "replica");
         let certificates = CertificateCache::new(&Scope::All);
         let authenticator =
-            Authenticator::new(server.client(), publisher, Arc::clone(&catalog), trust.clone(), certificates);
+            Authenticator::new(server.client(), publisher, Arc::clone(&fleet_cache), trust.clone(), certificates);
         let stop = CancellationToken::new();
         let run = Arc::clone(&authenticator).run(server.client().into(), Scope::All);
         tokio::spawn(stop.clone().run_until_cancelled_owned(run));
         authenticator.synced().wait_for(|synced| *synced).await.unwrap();
-        Self { server, authenticator, catalog, trust, _stop: stop.drop_guard() }
+        Self { server, authenticator, fleet_cache, trust, _stop: stop.drop_guard() }
     }
 
     async fn principal(&self, client: &TestClient) -> Result<Arc<Principal>, ConnectionRefusal> {

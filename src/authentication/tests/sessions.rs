@@ -140,7 +140,7 @@ async fn session_ends_when_the_fleet_or_the_secret_removes_the_client_ca() {
         let bench = TestAuthenticator::new(vec![fleet("telemetry", "edge", &names)], vec![ca(&corporate.pem)]).await;
         let principal = bench.principal(&member).await.unwrap();
         let remove_access = || match case {
-            "not named" => bench.catalog.publish(vec![fleet("telemetry", "edge", &edge(&json!([])))]),
+            "not named" => bench.fleet_cache.publish(vec![fleet("telemetry", "edge", &edge(&json!([])))]),
             "deleted" => bench.server.delete("telemetry", "corporate"),
             "replaced" => bench.server.put(ca(&Ca::new("corporate").pem)),
             _ => bench.server.put(ca("canary")),
@@ -154,7 +154,7 @@ async fn session_ends_when_the_fleet_or_the_secret_removes_the_client_ca() {
 async fn client_ca_secret_can_be_created_after_the_fleet() {
     let corporate = Ca::new("corporate");
     let bench = bench().await;
-    bench.catalog.publish(vec![fleet("telemetry", "edge", &edge(&json!([{"secretRef": {"name": "corporate"}}])))]);
+    bench.fleet_cache.publish(vec![fleet("telemetry", "edge", &edge(&json!([{"secretRef": {"name": "corporate"}}])))]);
     let member = client().with(&[corporate.client(|_| {})]);
     assert_eq!(bench.authenticate(&member).await, "401");
     bench.server.put(secret("telemetry", "corporate", "Opaque", &json!({}), &json!({"ca.crt": corporate.pem})));

@@ -17,7 +17,7 @@ use crate::{
     agent_status::agent_summary::{Acceptance, AgentSummary},
     api::{agent::Access, enrollment::Approval, identity::Identity},
     authentication::principal::Principal,
-    fleets::{Catalog, EnrollingClient, FleetEntry},
+    fleets::{EnrollingClient, FleetEntry, FleetSnapshot},
     kubernetes::leases::HolderIdentity,
 };
 
@@ -45,7 +45,7 @@ pub struct AuthorizationRequest<'a> {
     pub owner: &'a HolderIdentity,
     /// The operator's own namespace.
     pub own_namespace: &'a str,
-    pub catalog: &'a Catalog,
+    pub fleets: &'a FleetSnapshot,
     pub now: Timestamp,
 }
 
@@ -87,11 +87,11 @@ impl AuthorizationRequest<'_> {
     /// Decides whether the session may process the client's message. The first matching rule applies.
     pub fn decide(&self) -> Result<(), AuthorizationError> {
         let client = EnrollingClient::from(self.principal);
-        if let Some(denial) = access_denial(client, self.objects, self.own_namespace, self.catalog) {
+        if let Some(denial) = access_denial(client, self.objects, self.own_namespace, self.fleets) {
             return Err(AuthorizationError::NoAccess(DisconnectReason::AccessDenied(denial)));
         }
         self.check_uid().map_err(AuthorizationError::UidTaken)?;
-        if self.catalog.admits(client) {
+        if self.fleets.admits(client) {
             Ok(())
         } else {
             Err(AuthorizationError::NoAccess(DisconnectReason::NotAdmitted))
@@ -104,7 +104,7 @@ impl AuthorizationRequest<'_> {
         let is_own = identity.issued_to() == Some(self.uid);
         if let Some(owner) = identity.issued_to().filter(|owner| *owner != self.uid)
             && self.previous_uid != Some(owner)
-            && !is_gateway(identity, self.catalog)
+            && !is_gateway(identity, self.fleets)
             && !is_renamed_elsewhere(identity, self.objects, self.owner, self.now)
         {
             return Err(UidConflict::IssuedTo(owner));
@@ -118,7 +118,7 @@ impl AuthorizationRequest<'_> {
             return Err(UidConflict::CertificateInUse);
         }
         let client = EnrollingClient::from(self.principal);
-        if is_holder || holder.is_none_or(|holder| holder.can_be_reenrolled_by(client, self.catalog)) {
+        if is_holder || holder.is_none_or(|holder| holder.can_be_reenrolled_by(client, self.fleets)) {
             Ok(())
         } else {
             Err(UidConflict::OtherIdentity)
@@ -145,10 +145,10 @@ pub fn access_denial(
     client: EnrollingClient<'_>,
     objects: &[Arc<AgentSummary>],
     own_namespace: &str,
-    catalog: &Catalog,
+    fleets: &FleetSnapshot,
 ) -> Option<AgentAccessDenial> {
     let applies = |object: &AgentSummary| {
-        *object.namespace == *own_namespace || object.epoch() > 0 || catalog.admits_in(&object.namespace, client)
+        *object.namespace == *own_namespace || object.epoch() > 0 || fleets.admits_in(&object.namespace, client)
     };
     let decision = |object: &AgentSummary| match object.access {
         Some(Access::Denied) => Some(AgentAccessDenial::Denied),
@@ -170,9 +170,9 @@ pub fn acceptance(fleet: &FleetEntry, objects: &[Arc<AgentSummary>]) -> Acceptan
 }
 
 /// Returns whether this is the certificate of a gateway, which connects on behalf of other agents.
-pub fn is_gateway(identity: &Identity, catalog: &Catalog) -> bool {
+pub fn is_gateway(identity: &Identity, fleets: &FleetSnapshot) -> bool {
     let Identity::Certificate { namespace, fleet, .. } = identity else { return false };
-    catalog.fleet(namespace, fleet).is_some_and(|fleet| fleet.is_gateway(identity))
+    fleets.fleet(namespace, fleet).is_some_and(|fleet| fleet.is_gateway(identity))
 }
 
 /// Returns whether another replica assigned the instance UID to this client and has written the agent's status since.
@@ -237,15 +237,15 @@ impl InstanceUidHolder {
 
     /// Returns whether the agent's certificate is no longer valid and its fleet accepts this client, so that the agent
     /// can enroll again.
-    fn can_be_reenrolled_by(&self, client: EnrollingClient<'_>, catalog: &Catalog) -> bool {
+    fn can_be_reenrolled_by(&self, client: EnrollingClient<'_>, fleets: &FleetSnapshot) -> bool {
         let Some(Identity::Certificate { namespace, fleet, .. }) =
             self.identity.as_ref().filter(|_| self.has_invalid_certificate)
         else {
             return false;
         };
-        match catalog.fleet(namespace, fleet) {
-            Some(_) => catalog.fleet_admits(namespace, fleet, client),
-            None => catalog.admits_in(namespace, client),
+        match fleets.fleet(namespace, fleet) {
+            Some(_) => fleets.fleet_admits(namespace, fleet, client),
+            None => fleets.admits_in(namespace, client),
         }
     }
 }

@@ -31,7 +31,7 @@ fn fleet(namespace: &str, name: &str, enrollment: &Value) -> Arc<FleetEntry> {
 
 /// Returns the fleets `edge` and `core` in `telemetry`, `edge` in `shop`, and `open` in `plain`, which accepts clients
 /// without credentials.
-fn catalog() -> Catalog {
+fn snapshot() -> FleetSnapshot {
     let gateways = json!({"gateways": [{"identity": format!("certificate:telemetry/core/{OTHER}")}]});
     let fleets = vec![
         fleet("telemetry", "edge", &json!({})),
@@ -39,7 +39,7 @@ fn catalog() -> Catalog {
         fleet("shop", "edge", &json!({})),
         fleet("plain", "open", &json!({"methods": ["Anonymous"]})),
     ];
-    Catalog::new(fleets, Policy { anonymous: AnonymousNamespaces::All, ..Policy::default() }, 1)
+    FleetSnapshot::new(fleets, Policy { anonymous: AnonymousNamespaces::All, ..Policy::default() }, 1)
 }
 
 fn principal(identity: &str) -> Principal {
@@ -119,7 +119,7 @@ fn decision_with(
         previous_uid,
         owner: &owner(),
         own_namespace: OWN,
-        catalog: &catalog(),
+        fleets: &snapshot(),
         now: NOW,
     };
     request.decide()
@@ -287,7 +287,7 @@ fn agent_can_enroll_again_after_its_ca_is_replaced() {
             previous_uid: None,
             owner: &owner(),
             own_namespace: OWN,
-            catalog: &catalog(),
+            fleets: &snapshot(),
             now: NOW,
         };
         assert_eq!(request.decide(), expected, "{case}");

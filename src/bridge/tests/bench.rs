@@ -45,7 +45,7 @@ use crate::{
     },
     certificates::certificate_cache::CertificateCache,
     effective_configs::Store,
-    fleets::{AnonymousNamespaces, CatalogHandle, FleetEntry, Policy},
+    fleets::{AnonymousNamespaces, FleetCache, FleetEntry, Policy},
     kubernetes::{Scope, leases::HolderIdentity},
     revisions::revision::SecretContent,
 };
@@ -59,7 +59,7 @@ pub(super) const WRITE_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct Replica {
     pub(super) bridge: Arc<Bridge>,
     pub(super) server: ApiServer,
-    catalog: Arc<CatalogHandle>,
+    fleet_cache: Arc<FleetCache>,
     pub(super) index: AgentCache,
     writer: StatusWriter,
     pub(super) credentials: Arc<FakeCredentials>,
@@ -94,7 +94,7 @@ impl Replica {
     fn start(server: ApiServer, owner: (&str, &str), fleets: Vec<FleetEntry>, max_sessions: usize) -> Self {
         let owner = HolderIdentity::new(owner.0, owner.1);
         let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered };
-        let catalog = CatalogHandle::fixed(fleets.into_iter().map(Arc::new).collect(), policy);
+        let fleet_cache = FleetCache::fixed(fleets.into_iter().map(Arc::new).collect(), policy);
         let index = AgentCache::with_agents(server.list());
         let writer = StatusWriter::new(owner.clone(), OWN, WriterLimits::default(), WriterMetrics::default());
         let settings = BridgeSettings {
@@ -109,7 +109,7 @@ impl Replica {
         let certificates = CertificateCache::new(&Scope::All);
         let (requests, listener) = (Arc::new(FakeSubmitter::of(&certificates)), Arc::default());
         let dependencies = BridgeDependencies {
-            catalog: Arc::clone(&catalog),
+            fleet_cache: Arc::clone(&fleet_cache),
             agent_cache: index.clone(),
             writer: writer.clone(),
             effective_configs: texts,
@@ -124,7 +124,19 @@ impl Replica {
         tokio::spawn(Arc::clone(&bridge).run(stop.clone()));
         let views = Arc::clone(&bridge) as Arc<dyn AgentViews>;
         let writing = tokio::spawn(writer.clone().run(server.client(), index.clone(), views));
-        Self { bridge, server, catalog, index, writer, credentials, certificates, requests, listener, stop, writing }
+        Self {
+            bridge,
+            server,
+            fleet_cache,
+            index,
+            writer,
+            credentials,
+            certificates,
+            requests,
+            listener,
+            stop,
+            writing,
+        }
     }
 
     /// Kills the replica. It stops writing and processing changes.
@@ -135,7 +147,7 @@ impl Replica {
 
     /// Replaces the fleets.
     pub(super) fn publish(&self, fleets: Vec<FleetEntry>) {
-        self.catalog.publish(fleets.into_iter().map(Arc::new).collect());
+        self.fleet_cache.publish(fleets.into_iter().map(Arc::new).collect());
     }
 
     /// Updates the cache with the objects in the API server, like the watch.
@@ -301,7 +313,7 @@ impl Socket {
         if self.connection.take_wake() { self.due() } else { Vec::new() }
     }
 
-    /// Returns the messages that are due now, as after a change of the catalog.
+    /// Returns the messages that are due now, as after a change of a fleet.
     pub(super) fn due(&self) -> Vec<ServerToAgent> {
         decoded(self.bridge.pending_messages(&self.connection, now()))
     }

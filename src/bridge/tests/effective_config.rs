@@ -31,7 +31,7 @@ use crate::{
     bridge::{Bridge, BridgeDependencies, BridgeSettings, SessionMetrics},
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
     effective_configs::{EffectiveConfigStorageResult, Store, StoreObserver as _},
-    fleets::{AnonymousNamespaces, CatalogHandle, FleetEntry, Policy, fleet::Offering},
+    fleets::{AnonymousNamespaces, FleetCache, FleetEntry, Policy, fleet::Offering},
     kubernetes::{ObjectKey, Scope, leases::HolderIdentity},
     revisions::revision::SecretContent,
 };
@@ -42,7 +42,7 @@ const UNKNOWN: EffectiveConfigView = EffectiveConfigView::Stored(EffectiveConfig
 /// An agent on a WebSocket, and its bridge.
 struct Bench {
     bridge: Arc<Bridge>,
-    catalog: Arc<CatalogHandle>,
+    fleet_cache: Arc<FleetCache>,
     texts: Store,
     socket: Arc<Connection>,
     uid: InstanceUid,
@@ -52,7 +52,7 @@ struct Bench {
 impl Bench {
     fn start(detail: &str) -> Self {
         let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered };
-        let catalog = CatalogHandle::fixed(vec![fleet(detail)], policy);
+        let fleet_cache = FleetCache::fixed(vec![fleet(detail)], policy);
         let owner = HolderIdentity::new("replica-0", "1111111111");
         let writer =
             StatusWriter::new(owner.clone(), "opamp-system", WriterLimits::default(), WriterMetrics::default());
@@ -68,7 +68,7 @@ impl Bench {
         let credentials = Arc::new(FakeCredentials::default());
         let certificates = CertificateCache::new(&Scope::All);
         let dependencies = BridgeDependencies {
-            catalog: Arc::clone(&catalog),
+            fleet_cache: Arc::clone(&fleet_cache),
             agent_cache: index,
             writer,
             effective_configs: texts.clone(),
@@ -83,7 +83,7 @@ impl Bench {
         let (id, transport) = (ConnectionId::new(1), ConnectionTransport::WebSocket);
         let socket =
             Arc::new(Connection::new(id, transport, Arc::new(Principal::anonymous()), remote, Protection::Plain));
-        Self { bridge, catalog, texts, socket, uid: InstanceUid::generate(), sent_messages: 0 }
+        Self { bridge, fleet_cache, texts, socket, uid: InstanceUid::generate(), sent_messages: 0 }
     }
 
     /// Sends a message from the agent and returns the flags of the reply.
@@ -183,13 +183,13 @@ fn effective_config_text_is_stored_only_if_the_fleet_asks_for_it() {
 fn fleet_that_starts_to_store_texts_requests_them_once() {
     let mut bench = Bench::start("Hash");
     bench.says(Some("a: b"));
-    bench.catalog.publish(vec![fleet("Stored")]);
+    bench.fleet_cache.publish(vec![fleet("Stored")]);
     assert_eq!(bench.is_due(), FULL_STATE);
     assert_eq!(bench.is_due(), 0);
     assert_eq!(bench.says(None), 0, "the delay has not passed");
     assert_eq!(bench.says(Some("a: b")), 0);
     assert!(bench.waits());
-    bench.catalog.publish(vec![fleet("None")]);
+    bench.fleet_cache.publish(vec![fleet("None")]);
     assert_eq!(bench.is_due(), 0);
     assert_eq!(bench.shown(), EffectiveConfigView::None);
 }

@@ -1,4 +1,4 @@
-//! Creates fleets as the catalog contains them.
+//! Creates fleets as the cache contains them.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -97,7 +97,7 @@ async fn previous_revision_is_dropped_after_the_new_one_is_applied() {
         replica
             .bridge
             .sessions
-            .inspect(agent.uid, |state| state.assignment.quotable(&replica.bridge.parts.catalog.load()).len())
+            .inspect(agent.uid, |state| state.assignment.quotable(&replica.bridge.parts.fleet_cache.load()).len())
     };
     assert_eq!(previous_states(&replica), Some(1));
     let mut agent = agent.clone();

@@ -87,7 +87,7 @@ impl AgentUpdate<'_> {
             previous_uid: self.state.previous_uid.as_ref().map(|previous| previous.uid),
             owner: &inputs.settings.owner,
             own_namespace: &inputs.settings.own_namespace,
-            catalog: &inputs.catalog,
+            fleets: &inputs.fleets,
             now: self.now.wall,
         };
         request.decide()
@@ -98,7 +98,7 @@ impl AgentUpdate<'_> {
     /// status.
     fn restore_previous_uid(&mut self, identity: &Identity) {
         if let Some(uid) = identity.issued_to().filter(|owner| *owner != self.uid)
-            && !is_gateway(identity, &self.inputs.catalog)
+            && !is_gateway(identity, &self.inputs.fleets)
             && is_renamed_elsewhere(identity, &self.inputs.objects, &self.inputs.settings.owner, self.now.wall)
         {
             let until = Some(self.now.instant + PREVIOUS_CERTIFICATE_GRACE);
@@ -157,8 +157,8 @@ impl AgentUpdate<'_> {
     /// its credential is no longer valid.
     pub fn enforce_access(&mut self) {
         let Some(principal) = self.state.principal().cloned() else { return };
-        let AgentInputs { objects, settings, catalog, invalid, .. } = self.inputs;
-        let denial = access_denial(principal.as_ref().into(), objects, &settings.own_namespace, catalog);
+        let AgentInputs { objects, settings, fleets, invalid, .. } = self.inputs;
+        let denial = access_denial(principal.as_ref().into(), objects, &settings.own_namespace, fleets);
         if mem::replace(&mut self.state.denial, denial) != denial {
             self.write(Urgency::Configuration);
         }
@@ -177,7 +177,7 @@ impl AgentUpdate<'_> {
         let Some(principal) = self.state.principal() else { return };
         let is_fleet_deleted = self.state.object.as_ref().is_some_and(|object| {
             let last = object.fleet.as_ref().or(object.last_fleet.as_ref());
-            last.is_some_and(|name| self.inputs.catalog.fleet(&object.namespace, name).is_none())
+            last.is_some_and(|name| self.inputs.fleets.fleet(&object.namespace, name).is_none())
         });
         let decision = self.authorize(principal, self.current_principal(), &self.inputs.objects);
         if self.state.assignment.is_not_admitted() && !is_fleet_deleted {

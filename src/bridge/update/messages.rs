@@ -73,7 +73,7 @@ impl AgentUpdate<'_> {
 
     /// Redacts the fleets' secrets, and the private keys that the operator generated for the agent.
     fn redact(&self, message: &mut AgentToServer) {
-        let fleets = LazyCell::new(|| self.state.assignment.quotable(&self.inputs.catalog));
+        let fleets = LazyCell::new(|| self.state.assignment.quotable(&self.inputs.fleets));
         let keys = self.inputs.certificates.iter().filter_map(|certificate| certificate.private_key.as_ref());
         let own = LazyCell::new(|| SecretRedactor::of_texts(keys.map(|key| key.expose().as_bytes())));
         for_each_text(message, |text| {
@@ -157,7 +157,7 @@ impl AgentUpdate<'_> {
     pub(super) fn submit_text(&mut self, text: EffectiveConfigText) {
         let Some((fleet, summary)) = self.wanted_text() else { return };
         if self.state.effective_config.get_or_insert_default().accept(&fleet, &summary, self.now.instant) {
-            let quotable = self.state.assignment.quotable(&self.inputs.catalog);
+            let quotable = self.state.assignment.quotable(&self.inputs.fleets);
             self.act(AgentAction::StoreText(ReportedText { text, summary, fleet, quotable }));
         }
     }

@@ -48,7 +48,7 @@ impl AgentUpdate<'_> {
             namespace: state.object.as_deref().map(|object| &*object.namespace),
         };
         let seen = state.object.as_deref().and_then(|object| object.revision.as_ref());
-        let update = state.assignment.refresh(&inputs.catalog, &input, seen, self.now.instant);
+        let update = state.assignment.refresh(&inputs.fleets, &input, seen, self.now.instant);
         let next = state.fleet().map_or(Acceptance::Admitted, |fleet| acceptance(fleet, &inputs.objects));
         let previous = mem::replace(&mut state.fleet_acceptance, next);
         let config = &state.session.record().offers[OfferKind::RemoteConfig];

@@ -70,9 +70,8 @@ impl CertManager<'_> {
     pub(super) async fn report_regularly(self) {
         let mut is_missing = false;
         loop {
-            let catalog = self.context.catalog.load();
-            let fleets =
-                catalog.fleets().filter(|it| certificate_settings(it).is_some_and(|it| it.issuer_ref.is_some()));
+            let fleets = self.context.fleet_cache.load();
+            let fleets = fleets.iter().filter(|it| certificate_settings(it).is_some_and(|it| it.issuer_ref.is_some()));
             let fleets: Vec<_> = fleets.map(|fleet| ObjectKey::new(&fleet.namespace, &fleet.name)).collect();
             // If the API server does not answer, the last result stays valid.
             is_missing = !fleets.is_empty() && self.is_missing().await.unwrap_or(is_missing);

@@ -12,7 +12,7 @@ use crate::{
     api::{agent::Access, enrollment::CertificateSettings},
     certificates::certificate_secret::AgentCertificate,
     controllers::certificate_context::CertificateContext,
-    fleets::{Catalog, FleetEntry, fleet::Offering},
+    fleets::{FleetEntry, FleetSnapshot, fleet::Offering},
     revisions::connection_settings::FrozenCertificate,
 };
 
@@ -83,10 +83,10 @@ pub(super) fn is_loaded(fleet: &FleetEntry) -> bool {
 pub(super) fn triggers(context: &CertificateContext) -> BoxStream<'_, NamespacedAgent> {
     // A receiver that has missed changes gets an error.
     let changed = |uid: Option<_>| uid.map_or_else(|| all_agents(context), |uid| in_all_namespaces([uid], context));
-    let mut known = issuing_fleets(&context.catalog.load());
+    let mut known = issuing_fleets(&context.fleet_cache.load());
     // Most changes of fleets do not concern certificates.
-    let fleets = WatchStream::new(context.catalog.generation()).map(move |_| {
-        let previous = std::mem::replace(&mut known, issuing_fleets(&context.catalog.load()));
+    let fleets = WatchStream::new(context.fleet_cache.generation()).map(move |_| {
+        let previous = std::mem::replace(&mut known, issuing_fleets(&context.fleet_cache.load()));
         if previous == known { BTreeSet::new() } else { all_agents(context) }
     });
     let sources = [
@@ -100,8 +100,8 @@ pub(super) fn triggers(context: &CertificateContext) -> BoxStream<'_, Namespaced
 }
 
 /// Returns everything that the plans read from the fleets.
-fn issuing_fleets(catalog: &Catalog) -> Vec<(String, bool, CertificateSettings)> {
-    catalog.fleets().filter_map(|it| Some((it.uid.clone(), is_loaded(it), certificate_settings(it)?.clone()))).collect()
+fn issuing_fleets(fleets: &FleetSnapshot) -> Vec<(String, bool, CertificateSettings)> {
+    fleets.iter().filter_map(|it| Some((it.uid.clone(), is_loaded(it), certificate_settings(it)?.clone()))).collect()
 }
 
 fn all_agents(context: &CertificateContext) -> BTreeSet<NamespacedAgent> {

@@ -14,7 +14,7 @@ use crate::{
         x509::{saturating_add, saturating_sub},
     },
     controllers::certificate_context::SigningCa,
-    fleets::{Catalog, FleetEntry},
+    fleets::{FleetEntry, FleetSnapshot},
 };
 
 /// How long an agent may take to send a CSR before the operator generates a key for it.
@@ -61,11 +61,11 @@ pub(super) struct CertificatePlan {
 pub(super) fn plan(
     observed: &ObservedCertificates,
     orphans: &mut BTreeMap<NamespacedAgent, Timestamp>,
-    catalog: &Catalog,
+    fleets: &FleetSnapshot,
     ca: &SigningCa,
     now: Timestamp,
 ) -> CertificatePlan {
-    let mut planner = CertificatePlanner { catalog, ca, now, plan: CertificatePlan::default() };
+    let mut planner = CertificatePlanner { fleets, ca, now, plan: CertificatePlan::default() };
     let missing_since = orphans.remove(&observed.agent).unwrap_or(now);
     if let Some(agent) = observed.object.as_ref().filter(|_| !observed.is_revoked) {
         planner.plan_agent(agent, &observed.secrets);
@@ -79,7 +79,7 @@ pub(super) fn plan(
 }
 
 struct CertificatePlanner<'a> {
-    catalog: &'a Catalog,
+    fleets: &'a FleetSnapshot,
     ca: &'a SigningCa,
     now: Timestamp,
     plan: CertificatePlan,
@@ -103,7 +103,7 @@ impl CertificatePlanner<'_> {
             }
         }
         let has_unsigned_key = current.any(|secret| secret.origin == KeyOrigin::Operator && secret.issued.is_none());
-        let fleet = agent.fleet.as_deref().and_then(|name| self.catalog.fleet(&agent.namespace, name));
+        let fleet = agent.fleet.as_deref().and_then(|name| self.fleets.fleet(&agent.namespace, name));
         let Some(fleet) = fleet.filter(|_| is_admitted && !has_unsigned_key) else { return };
         let Some(settings) = certificate_settings(fleet) else { return };
         let needs_key = match best {
@@ -126,7 +126,7 @@ impl CertificatePlanner<'_> {
             // A later plan answers the request, because an answer does not replace the previous certificate.
             self.plan.steps.push(CertificateStep::RemovePreviousCertificate(secret));
         } else if secret.needs_answer() {
-            let fleet = self.catalog.fleet(&agent.namespace, &secret.fleet);
+            let fleet = self.fleets.fleet(&agent.namespace, &secret.fleet);
             if let Some(settings) = fleet.and_then(|fleet| certificate_settings(fleet)) {
                 self.plan.steps.push(CertificateStep::Answer(secret, settings.clone()));
             } else if self.is_old(&secret) {

@@ -62,11 +62,11 @@ pub(in crate::controllers) async fn run(context: &CertificateContext) {
     // With incomplete caches, an agent would look as if it had no object, or had never sent a CSR.
     context.agents.synced().await;
     context.certificates.wait_until_synced().await;
-    // This cannot fail, because the catalog holds the sender.
-    let _ = context.catalog.synced().wait_for(|synced| *synced).await;
+    // This cannot fail, because the cache holds the sender.
+    let _ = context.fleet_cache.synced().wait_for(|synced| *synced).await;
     let orphans = Mutex::default();
     let plan_issuance =
-        |observed: &_, ca: &_, now| plan(observed, &mut orphans.lock(), &context.catalog.load(), ca, now);
+        |observed: &_, ca: &_, now| plan(observed, &mut orphans.lock(), &context.fleet_cache.load(), ca, now);
     let plan_revocation = |observed: &ObservedCertificates, ca: &SigningCa, now| {
         let (trust, empty) = (context.trust.snapshot(), Revocations::default());
         RevocationPlanner { list: trust.revocations().map_or(&empty, |it| &it.revocations), ca, now }.plan(observed)

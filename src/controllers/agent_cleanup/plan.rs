@@ -17,7 +17,7 @@ use crate::{
     },
     api::{agent::Access, condition::ConditionStatus},
     effective_configs::{secret::EffectiveConfigSecret, unused::UnusedEffectiveConfigs},
-    fleets::{Catalog, FleetEntry, fleet::Offering},
+    fleets::{FleetEntry, FleetSnapshot, fleet::Offering},
     kubernetes::{
         ObjectKey,
         leases::{HolderIdentity, ReplicaLiveness},
@@ -90,9 +90,9 @@ impl CleanupPlanner {
     /// Checks whether the matching rules of a namespace have changed. If so, the disconnected agents in that namespace
     /// must be matched again. The bridges match the connected ones. A new leader matches all disconnected agents,
     /// because fleets may have changed while there was no leader.
-    pub fn update_matching_rules(&mut self, catalog: &Catalog, agents: &[Arc<AgentSummary>]) {
+    pub fn update_matching_rules(&mut self, fleets: &FleetSnapshot, agents: &[Arc<AgentSummary>]) {
         let mut rules: BTreeMap<String, Vec<FleetEntry>> = BTreeMap::new();
-        for fleet in catalog.fleets() {
+        for fleet in fleets.iter() {
             let rule = FleetEntry { offering: Offering::NoRevision, credentials: None, ..(**fleet).clone() };
             rules.entry(fleet.namespace.clone()).or_default().push(rule);
         }
@@ -237,7 +237,7 @@ mod tests {
         AgentCache::with_agents(all).all()
     }
 
-    fn catalog(fleets: &[(&str, &str, i32)], generation: u64) -> Catalog {
+    fn snapshot(fleets: &[(&str, &str, i32)], generation: u64) -> FleetSnapshot {
         let fleets = fleets.iter().map(|(namespace, name, priority)| {
             Arc::new(FleetEntry {
                 namespace: (*namespace).into(),
@@ -252,7 +252,7 @@ mod tests {
                 credentials: None,
             })
         });
-        Catalog::new(fleets.collect(), Policy::default(), generation)
+        FleetSnapshot::new(fleets.collect(), Policy::default(), generation)
     }
 
     /// Returns the due tasks as text: the action, and the namespace or name of the object.
@@ -313,19 +313,19 @@ mod tests {
         let now = Instant::now();
         let all = agents([agent(1, "shop", "True", 1), agent(2, "shop", "False", 1), agent(3, "bank", "Unknown", 1)]);
         let (mut planner, mut liveness) = (CleanupPlanner::default(), ReplicaLiveness::default());
-        let mut check = |planner: &mut CleanupPlanner, catalog: &Catalog, case: &str, expected: &[&str]| {
-            planner.update_matching_rules(catalog, &all);
+        let mut check = |planner: &mut CleanupPlanner, snapshot: &FleetSnapshot, case: &str, expected: &[&str]| {
+            planner.update_matching_rules(snapshot, &all);
             assert_eq!(tasks(planner, &all, &mut liveness, now), expected, "{case}");
         };
-        let before = catalog(&[("shop", "edge", 0), ("bank", "edge", 0)], 1);
+        let before = snapshot(&[("shop", "edge", 0), ("bank", "edge", 0)], 1);
         check(&mut planner, &before, "a new leader matches all agents", &["update shop", "update bank"]);
         check(&mut planner, &before, "until that was done", &["update shop", "update bank"]);
         all.iter().for_each(|agent| planner.record_success(&key(agent)));
         check(&mut planner, &before, "done", &[]);
-        check(&mut planner, &catalog(&[("bank", "edge", 0), ("shop", "edge", 0)], 2), "no such change", &[]);
-        let other = catalog(&[("shop", "edge", 1), ("bank", "edge", 0)], 3);
+        check(&mut planner, &snapshot(&[("bank", "edge", 0), ("shop", "edge", 0)], 2), "no such change", &[]);
+        let other = snapshot(&[("shop", "edge", 1), ("bank", "edge", 0)], 3);
         check(&mut planner, &other, "another priority", &["update shop"]);
-        check(&mut planner, &catalog(&[("shop", "edge", 1)], 4), "a fleet is gone", &["update shop", "update bank"]);
+        check(&mut planner, &snapshot(&[("shop", "edge", 1)], 4), "a fleet is gone", &["update shop", "update bank"]);
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
         let start = Instant::now();
         let all = agents([agent(1, "shop", "False", 1), agent(2, "bank", "False", 1)]);
         let (mut planner, mut liveness) = (CleanupPlanner::default(), ReplicaLiveness::default());
-        planner.update_matching_rules(&catalog(&[], 1), &all);
+        planner.update_matching_rules(&snapshot(&[], 1), &all);
         let secret =
             EffectiveConfigSecret { key: ObjectKey::new("shop", "unused"), version: "1".into(), hash: "hash".into() };
         planner.record_refusal(key(&all[0]), start);

@@ -52,7 +52,7 @@ const MAX_CONCURRENT_TASKS: usize = 8;
 pub async fn run(context: &LeaderContext) {
     let (replica, liveness) = (&context.replica, Mutex::default());
     let rounds = async {
-        let (mut planner, mut fleets) = (CleanupPlanner::default(), replica.catalog.generation());
+        let (mut planner, mut fleets) = (CleanupPlanner::default(), replica.fleet_cache.generation());
         loop {
             let due = plan_round(&mut planner, &mut liveness.lock(), context);
             let delay = if due.tasks.is_empty() { IDLE_DELAY } else { BUSY_DELAY };
@@ -68,7 +68,7 @@ fn plan_round(planner: &mut CleanupPlanner, liveness: &mut ReplicaLiveness, cont
     if !liveness.is_listed() {
         liveness.restart_observation(now);
     }
-    planner.update_matching_rules(&context.replica.catalog.load(), &agents);
+    planner.update_matching_rules(&context.replica.fleet_cache.load(), &agents);
     let retention = |agent: &AgentSummary| retention_period(agent, agents.len(), context);
     let mut due = planner.due_tasks(&agents, liveness, retention, (now, Timestamp::now()));
     // Until all Secrets are listed, it is unknown which of them are unused.
@@ -135,7 +135,7 @@ async fn update_disconnected(
     let api: Api<Agent> = Api::namespaced(context.client.clone(), &agent.namespace);
     let found = context.requests.send(api.get(&agent.uid.to_string())).await?;
     let previous = found.status.clone().unwrap_or_default();
-    let status = status_of_disconnected(agent.uid, &found, gone, &context.catalog.load(), Timestamp::now());
+    let status = status_of_disconnected(agent.uid, &found, gone, &context.fleet_cache.load(), Timestamp::now());
     let Some(status) = status else { return Ok(()) };
     let found = relabel(context, &api, found, status.fleet.as_deref()).await?;
     let Some(difference) = serialized_difference(&previous, &status) else { return Ok(()) };

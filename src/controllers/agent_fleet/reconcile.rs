@@ -47,7 +47,7 @@ pub async fn run(context: &Arc<LeaderContext>) {
     let (replica, store) = (&context.replica, context.fleets.store.clone());
     let client_cas = WatchStream::new(replica.unusable_cas.clone()).map(drop);
     let issuers = WatchStream::new(replica.certificates.findings.subscribe()).map(drop);
-    let offers = WatchStream::new(replica.catalog.generation()).map(drop);
+    let offers = WatchStream::new(replica.fleet_cache.generation()).map(drop);
     let all_fleets = stream::select(stream::select(client_cas, issuers), offers)
         .map(move |()| store.state().iter().map(|fleet| ObjectKey::of(&**fleet)).collect());
     context.fleets.run(stream::select(all_fleets, update_members(Arc::clone(context))), reconcile, context).await;
@@ -116,8 +116,8 @@ struct ObservedOffer {
 /// Tracks the Secrets of the offered revisions and of their credentials. Credentials rotate even if the fleet's inputs
 /// no longer refer to them.
 fn observe_offer(fleet: &AgentFleet, inputs: &mut InputSnapshot, replica: &Context) -> ObservedOffer {
-    let (catalog, uid) = (replica.catalog.load(), fleet.uid().unwrap_or_default());
-    let entry = catalog.fleet(&inputs.object.namespace, &inputs.object.name);
+    let (fleets, uid) = (replica.fleet_cache.load(), fleet.uid().unwrap_or_default());
+    let entry = fleets.fleet(&inputs.object.namespace, &inputs.object.name);
     let revisions: Vec<_> = entry.iter().flat_map(|entry| entry.revisions()).cloned().collect();
     for reference in revisions.iter().filter_map(|it| it.settings()).flat_map(|settings| settings.references()) {
         inputs.track(reference.kind, &reference.name);

@@ -20,7 +20,7 @@ use super::{Context, certificate_context::CertificateContext, reconcile_resource
 use crate::{
     agent_status::agent_cache::AgentCache,
     effective_configs::Store,
-    fleets::{CatalogHandle, FleetWatcher, Policy, fleet_watch::CatalogMetrics},
+    fleets::{FleetCache, FleetWatcher, Policy, fleet_watch::FleetMetrics},
     kubernetes::{ApiRequests, RateLimits, Scope, events::Publisher},
     revisions::revision::SecretContent,
 };
@@ -41,8 +41,9 @@ impl World {
     fn start() -> Self {
         let server = Arc::default();
         let client = client(Arc::clone(&server));
-        let (fleets, catalog) = FleetWatcher::new(client.clone().into(), scope(), policy(), CatalogMetrics::default());
-        let context = Arc::new(context(client, catalog));
+        let (fleets, fleet_cache) =
+            FleetWatcher::new(client.clone().into(), scope(), policy(), FleetMetrics::default());
+        let context = Arc::new(context(client, fleet_cache));
         tokio::spawn(fleets.run(CancellationToken::new()));
         tokio::spawn(context.agents.clone().run(context.watch_client.clone(), scope()));
         tokio::spawn(reconcile_resources(Arc::clone(&context)));
@@ -88,7 +89,7 @@ fn policy() -> Policy {
 }
 
 /// Returns the context of a replica.
-fn context(client: Client, catalog: Arc<CatalogHandle>) -> Context {
+fn context(client: Client, fleet_cache: Arc<FleetCache>) -> Context {
     let requests = ApiRequests::new(RateLimits::default());
     Context {
         client: client.clone(),
@@ -98,7 +99,7 @@ fn context(client: Client, catalog: Arc<CatalogHandle>) -> Context {
         namespace: "opamp-system".into(),
         policy: policy(),
         agents: AgentCache::new(&scope()),
-        catalog,
+        fleet_cache,
         effective_configs: Store::new(Scope::All, requests.clone()),
         metrics: super::ControllerMetrics::default(),
         certificates: CertificateContext::empty(client),

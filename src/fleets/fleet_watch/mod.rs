@@ -1,4 +1,4 @@
-//! Keeps the catalog up to date: watches fleets and their credentials, loads revisions and replaces the snapshot.
+//! Keeps the cache up to date: watches fleets and their credentials, loads revisions and replaces the snapshot.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    assignment::Catalog,
+    assignment::FleetSnapshot,
     fleet::{FleetEntry, Policy},
     fleet_store::{FleetStore, GuardedFleet, RevisionKey, RevisionMismatch},
     offers::remote_config::LoadedRevision,
@@ -47,25 +47,25 @@ const MAX_EVENTS_PER_SNAPSHOT: usize = 256;
 /// delivers the new state.
 const MAX_REFRESH_REQUESTS: usize = 64;
 
-/// A handle to the current catalog for all other modules.
+/// Shares the current snapshot of all fleets with the other modules.
 #[derive(Debug)]
-pub struct CatalogHandle {
-    catalog: ArcSwap<Catalog>,
+pub struct FleetCache {
+    snapshot: ArcSwap<FleetSnapshot>,
     policy: Policy,
     generation: watch::Sender<u64>,
     synced: watch::Sender<bool>,
     refresh_requests: mpsc::Sender<ObjectKey>,
 }
 
-impl CatalogHandle {
+impl FleetCache {
     fn new(policy: Policy) -> (Arc<Self>, mpsc::Receiver<ObjectKey>) {
         let (refresh_requests, receiver) = mpsc::channel(MAX_REFRESH_REQUESTS);
-        let catalog = ArcSwap::from_pointee(Catalog::new(Vec::new(), policy.clone(), 0));
+        let snapshot = ArcSwap::from_pointee(FleetSnapshot::new(Vec::new(), policy.clone(), 0));
         let (generation, synced) = (watch::Sender::new(0), watch::Sender::new(false));
-        (Arc::new(Self { catalog, policy, generation, synced, refresh_requests }), receiver)
+        (Arc::new(Self { snapshot, policy, generation, synced, refresh_requests }), receiver)
     }
 
-    /// Creates a catalog of these fleets that is not updated from the API server.
+    /// Creates a cache of these fleets that is not updated from the API server.
     #[must_use]
     pub fn fixed(fleets: Vec<Arc<FleetEntry>>, policy: Policy) -> Arc<Self> {
         let (handle, _) = Self::new(policy);
@@ -76,8 +76,8 @@ impl CatalogHandle {
 
     /// Returns the current snapshot.
     #[must_use]
-    pub fn load(&self) -> Arc<Catalog> {
-        self.catalog.load_full()
+    pub fn load(&self) -> Arc<FleetSnapshot> {
+        self.snapshot.load_full()
     }
 
     /// Returns a receiver that is notified of each new snapshot.
@@ -104,25 +104,25 @@ impl CatalogHandle {
     /// Replaces the snapshot and notifies all receivers.
     pub fn publish(&self, fleets: Vec<Arc<FleetEntry>>) {
         let generation = *self.generation.borrow() + 1;
-        self.catalog.store(Arc::new(Catalog::new(fleets, self.policy.clone(), generation)));
+        self.snapshot.store(Arc::new(FleetSnapshot::new(fleets, self.policy.clone(), generation)));
         self.generation.send_replace(generation);
     }
 }
 
-/// Metrics of the catalog.
+/// Metrics of the cache.
 #[derive(Clone, Debug, Default)]
-pub struct CatalogMetrics {
+pub struct FleetMetrics {
     fleets: Gauge,
     revisions_missing: Gauge,
 }
 
-impl CatalogMetrics {
+impl FleetMetrics {
     /// Creates the metrics and registers them.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        registry.register("catalog_fleets", "Fleets in the catalog", metrics.fleets.clone());
+        registry.register("fleets", "Fleets that this replica serves", metrics.fleets.clone());
         registry.register(
-            "catalog_revisions_missing",
+            "revisions_missing",
             "Revisions that fleets reference but this replica has not loaded; agents keep their current offer",
             metrics.revisions_missing.clone(),
         );
@@ -149,13 +149,13 @@ fn retry_delay(failures: u32) -> Duration {
 
 type ReadResult = Result<Arc<LoadedRevision>, ReadError>;
 
-/// The task that updates a [`CatalogHandle`].
+/// The task that updates a [`FleetCache`].
 pub struct FleetWatcher {
     watches: WatchClient,
     scope: Scope,
-    handle: Arc<CatalogHandle>,
+    handle: Arc<FleetCache>,
     refresh_requests: mpsc::Receiver<ObjectKey>,
-    metrics: CatalogMetrics,
+    metrics: FleetMetrics,
     store: FleetStore,
     permits: Arc<Semaphore>,
     /// Revisions that are being read or waiting for a retry.
@@ -165,15 +165,10 @@ pub struct FleetWatcher {
 }
 
 impl FleetWatcher {
-    /// Creates a watcher for the fleets in scope, and a handle to its catalog.
+    /// Creates a watcher for the fleets in scope, and the cache that it updates.
     #[must_use]
-    pub fn new(
-        watches: WatchClient,
-        scope: Scope,
-        policy: Policy,
-        metrics: CatalogMetrics,
-    ) -> (Self, Arc<CatalogHandle>) {
-        let (handle, refresh_requests) = CatalogHandle::new(policy);
+    pub fn new(watches: WatchClient, scope: Scope, policy: Policy, metrics: FleetMetrics) -> (Self, Arc<FleetCache>) {
+        let (handle, refresh_requests) = FleetCache::new(policy);
         let store = FleetStore::new(&scope.parts());
         let fleets = Self {
             watches,
@@ -276,7 +271,7 @@ impl FleetWatcher {
         self.failures.retain(|key, _| missing.contains(key));
         self.metrics.revisions_missing.set(i64::try_from(missing.len()).unwrap_or(i64::MAX));
         if !*self.handle.synced.borrow() && self.store.is_complete() && missing.len() == self.failures.len() {
-            tracing::info!(fleets = self.handle.load().fleets().count(), "catalog is complete");
+            tracing::info!(fleets = self.handle.load().iter().count(), "all fleets are loaded");
             self.handle.synced.send_replace(true);
         }
     }

@@ -195,16 +195,16 @@ fn revision(body: &'static str) -> Revision {
     }
 }
 
-fn load(watches: WatchClient) -> (Arc<CatalogHandle>, tokio_util::sync::DropGuard) {
+fn load(watches: WatchClient) -> (Arc<FleetCache>, tokio_util::sync::DropGuard) {
     let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered };
-    let (fleets, handle) = FleetWatcher::new(watches, Scope::All, policy, CatalogMetrics::default());
+    let (fleets, handle) = FleetWatcher::new(watches, Scope::All, policy, FleetMetrics::default());
     let stop = CancellationToken::new();
     tokio::spawn(fleets.run(stop.clone()));
     (handle, stop.drop_guard())
 }
 
 /// Returns the short hash of the fleet's revision, `-` if it has none, or `?` if it is not loaded.
-fn offered(handle: &CatalogHandle, fleet: &str) -> Option<String> {
+fn offered(handle: &FleetCache, fleet: &str) -> Option<String> {
     handle.load().fleet("telemetry", fleet).map(|fleet| match &fleet.offering {
         Offering::NoRevision => "-".into(),
         Offering::NotLoaded => "?".into(),
@@ -213,7 +213,7 @@ fn offered(handle: &CatalogHandle, fleet: &str) -> Option<String> {
 }
 
 /// Waits for a snapshot in which a fleet offers the expected revision.
-async fn until(handle: &CatalogHandle, fleet: &str, expected: Option<&str>) {
+async fn until(handle: &FleetCache, fleet: &str, expected: Option<&str>) {
     let mut generation = handle.generation();
     let wait = async {
         while offered(handle, fleet).as_deref() != expected {
@@ -224,13 +224,13 @@ async fn until(handle: &CatalogHandle, fleet: &str, expected: Option<&str>) {
     assert!(waited.is_ok(), "{fleet} offers {:?} instead of {expected:?}", offered(handle, fleet));
 }
 
-async fn synced(handle: &CatalogHandle) {
+async fn synced(handle: &FleetCache) {
     let mut synced = handle.synced();
     timeout(Duration::from_secs(20), synced.wait_for(|synced| *synced)).await.expect("never synced").unwrap();
 }
 
 #[tokio::test]
-async fn catalog_follows_fleet_changes() {
+async fn snapshot_follows_fleet_changes() {
     let (server, watches, _shutdown) = ApiServer::start().await;
     let (one, two) = (revision("one"), revision("two"));
     server.apply_fleet("edge", Some(&one));
@@ -304,7 +304,7 @@ fn retry_delay_grows_while_a_revision_is_missing() {
 }
 
 /// Returns the token that a fleet offers to its agents.
-fn token_of(handle: &CatalogHandle, fleet: &str) -> Option<Bytes> {
+fn token_of(handle: &FleetCache, fleet: &str) -> Option<Bytes> {
     handle.load().fleet("telemetry", fleet)?.credentials.as_ref()?.get(&token()).cloned()
 }
 
@@ -318,7 +318,7 @@ async fn loads_credentials_at_start_and_follows_their_rotation() {
     let (handle, _stop) = load(watches);
     synced(&handle).await;
     assert_eq!(token_of(&handle, "edge").as_deref(), Some(&b"first-canary"[..]));
-    let epoch = |handle: &CatalogHandle| match &handle.load().fleet("telemetry", "edge").unwrap().offering {
+    let epoch = |handle: &FleetCache| match &handle.load().fleet("telemetry", "edge").unwrap().offering {
         Offering::Revisions(revisions) => revisions.epoch,
         Offering::NoRevision | Offering::NotLoaded => panic!("it has a revision"),
     };

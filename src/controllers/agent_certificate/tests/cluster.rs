@@ -36,7 +36,7 @@ use crate::{
         certificate_authority::plan::plan_revocation_list,
         certificate_context::SigningCa,
     },
-    fleets::{CatalogHandle, Policy},
+    fleets::{FleetCache, Policy},
 };
 
 pub(super) struct World {
@@ -144,11 +144,11 @@ impl World {
 
     /// Returns the steps of both plans for all agents.
     pub(super) fn planned(&self) -> Vec<(NamespacedAgent, CertificateStep)> {
-        let catalog = CatalogHandle::fixed(self.resources.fleets.clone(), Policy::default()).load();
+        let snapshot = FleetCache::fixed(self.resources.fleets.clone(), Policy::default()).load();
         let list = self.revocations().map(|it| it.revocations).unwrap_or_default();
         let (ca, now, mut steps) = (&self.ca, self.now, Vec::new());
         for observed in self.observe() {
-            let issuance = plan(&observed, &mut self.orphans.borrow_mut(), &catalog, ca, now);
+            let issuance = plan(&observed, &mut self.orphans.borrow_mut(), &snapshot, ca, now);
             let revocation = RevocationPlanner { list: &list, ca, now }.plan(&observed);
             steps.extend(revocation.steps.into_iter().chain(issuance.steps).map(|step| (observed.agent.clone(), step)));
         }

@@ -95,7 +95,7 @@ impl Bench {
     /// Writes these Agents, and replaces the fleets.
     pub(super) fn set(&self, resources: &Resources) {
         resources.members.iter().for_each(|(key, member)| self.server.put("agents", &member.object(&key.namespace)));
-        self.context.catalog.publish(resources.fleets.clone());
+        self.context.fleet_cache.publish(resources.fleets.clone());
     }
 
     pub(super) fn issued(&self, agent: &InstanceUid) -> usize {

@@ -31,7 +31,7 @@ use crate::{
     },
     controllers::certificate_context::CertificateContext,
     fleets::{
-        CatalogHandle, FleetEntry, LoadedRevision, Policy, Threshold,
+        FleetCache, FleetEntry, LoadedRevision, Policy, Threshold,
         fleet::{Offering, Revisions},
     },
     kubernetes::{ObjectKey, Scope},
@@ -173,7 +173,7 @@ impl CertificateContext {
             cluster: None,
             server_names: Some(server_names(&[], "opamp-system")),
             agents: AgentCache::new(&Scope::All),
-            catalog: CatalogHandle::fixed(Vec::new(), Policy::default()),
+            fleet_cache: FleetCache::fixed(Vec::new(), Policy::default()),
             certificates: CertificateCache::new(&Scope::All),
             trust: TrustStore::new(),
             metrics: CertificateMetrics::default(),

@@ -16,7 +16,7 @@ use crate::{
     agent_status::agent_summary::AgentSummary,
     api::agent::Access,
     certificates::{certificate_secret::KeyOrigin, revocation_list::Revocations},
-    fleets::{CatalogHandle, FleetEntry, Policy, fleet::Offering},
+    fleets::{FleetCache, FleetEntry, Policy, fleet::Offering},
     revisions::connection_settings::FrozenCertificate,
 };
 
@@ -38,8 +38,8 @@ fn world(eligibility: Eligibility) -> World {
 fn plan_with(world: &World, fleet: FleetEntry, change: impl FnOnce(&mut AgentSummary)) -> CertificatePlan {
     let mut observed = world.observe().remove(0);
     change(Arc::make_mut(observed.object.as_mut().unwrap()));
-    let catalog = CatalogHandle::fixed(vec![Arc::new(fleet)], Policy::default()).load();
-    plan(&observed, &mut BTreeMap::new(), &catalog, &world.ca, world.now)
+    let snapshot = FleetCache::fixed(vec![Arc::new(fleet)], Policy::default()).load();
+    plan(&observed, &mut BTreeMap::new(), &snapshot, &world.ca, world.now)
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::{
         enrollment::Approval,
         identity::Identity,
     },
-    fleets::{Assignment, AssignmentInput, Catalog, EnrollingClient},
+    fleets::{Assignment, AssignmentInput, EnrollingClient, FleetSnapshot},
     kubernetes::leases::HolderIdentity,
 };
 
@@ -28,7 +28,7 @@ pub fn status_of_disconnected(
     uid: InstanceUid,
     agent: &Agent,
     gone: &BTreeSet<HolderIdentity>,
-    catalog: &Catalog,
+    fleets: &FleetSnapshot,
     now: Timestamp,
 ) -> Option<AgentStatus> {
     // The new status describes the spec that was read.
@@ -41,8 +41,8 @@ pub fn status_of_disconnected(
         Some(Access::Approved) | None => {}
     }
     let namespace = agent.namespace().unwrap_or_default();
-    let status = match_again(uid, &namespace, status, catalog, now);
-    let fleet = status.fleet.as_deref().and_then(|fleet| catalog.fleet(&namespace, fleet));
+    let status = match_again(uid, &namespace, status, fleets, now);
+    let fleet = status.fleet.as_deref().and_then(|fleet| fleets.fleet(&namespace, fleet));
     let waits = agent.spec.access.is_none() && fleet.is_some_and(|fleet| fleet.enrollment.approval == Approval::Manual);
     Some(if waits {
         disconnected::pending(&status, &approval_command(&namespace, &uid), now)
@@ -71,7 +71,7 @@ fn match_again(
     uid: InstanceUid,
     namespace: &str,
     status: AgentStatus,
-    catalog: &Catalog,
+    fleets: &FleetSnapshot,
     now: Timestamp,
 ) -> AgentStatus {
     // This version cannot tell which fleets an identity from a newer version can join, so the status stays as it is.
@@ -88,7 +88,7 @@ fn match_again(
         find(&status.conditions, ConditionType::Matched).is_some_and(|it| it.status == ConditionStatus::True.as_str());
     // The Secret with the effective configuration is deleted together with the previous fleet.
     let without_secret = |status| disconnected::with_effective_config_detail(status, EffectiveConfigDetail::Hash);
-    match catalog.assign(&subject) {
+    match fleets.assign(&subject) {
         // An agent moves to another namespace only when it connects again.
         Assignment::Matched(fleet, _) if fleet.namespace == namespace => {
             let is_same_fleet = is_matched && status.fleet.as_ref() == Some(&fleet.name);

@@ -37,7 +37,7 @@ fn status(connected: &str, fleet: Option<&str>) -> AgentStatus {
     .expect("a status")
 }
 
-fn catalog(fleets: &[(&str, &str)]) -> Catalog {
+fn snapshot(fleets: &[(&str, &str)]) -> FleetSnapshot {
     let fleets = fleets.iter().map(|(namespace, name)| {
         Arc::new(FleetEntry {
             namespace: (*namespace).into(),
@@ -53,7 +53,7 @@ fn catalog(fleets: &[(&str, &str)]) -> Catalog {
         })
     });
     let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld };
-    Catalog::new(fleets.collect(), policy, 1)
+    FleetSnapshot::new(fleets.collect(), policy, 1)
 }
 
 /// Returns the object of an agent in `telemetry`.
@@ -65,27 +65,27 @@ fn agent(status: &AgentStatus, access: Option<Access>) -> Agent {
     agent
 }
 
-fn after(agent: &Agent, gone: &BTreeSet<HolderIdentity>, catalog: &Catalog) -> Option<AgentStatus> {
-    status_of_disconnected(InstanceUid::generate(), agent, gone, catalog, NOW)
+fn after(agent: &Agent, gone: &BTreeSet<HolderIdentity>, snapshot: &FleetSnapshot) -> Option<AgentStatus> {
+    status_of_disconnected(InstanceUid::generate(), agent, gone, snapshot, NOW)
 }
 
 #[test]
 fn access_changes_update_conditions_of_disconnected_agents() {
     let manual = {
-        let fleets = catalog(&[("telemetry", "edge")])
-            .fleets()
+        let fleets = snapshot(&[("telemetry", "edge")])
+            .iter()
             .map(|fleet| {
                 let enrollment = Enrollment { approval: Approval::Manual, ..fleet.enrollment.clone() };
                 Arc::new(FleetEntry { enrollment, ..(**fleet).clone() })
             })
             .collect();
         let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld };
-        Catalog::new(fleets, policy, 1)
+        FleetSnapshot::new(fleets, policy, 1)
     };
-    let automatic = catalog(&[("telemetry", "edge")]);
+    let automatic = snapshot(&[("telemetry", "edge")]);
     let reason = |status: &AgentStatus, kind| find(&status.conditions, kind).map(|it| it.reason.clone());
     let mut previous = status("False", Some("edge"));
-    for (case, access, catalog, fleet, [accepted, matched, applied]) in [
+    for (case, access, snapshot, fleet, [accepted, matched, applied]) in [
         ("denied", Some(Access::Denied), &automatic, None, ["Denied", "NoFleetSelects", "NotMatched"]),
         ("revoked", Some(Access::Revoked), &automatic, None, ["Revoked", "NoFleetSelects", "NotMatched"]),
         ("may return", None, &automatic, Some("edge"), ["Admitted", "FleetSelects", "NoRevision"]),
@@ -93,7 +93,7 @@ fn access_changes_update_conditions_of_disconnected_agents() {
         ("approved", Some(Access::Approved), &manual, Some("edge"), ["Admitted", "FleetSelects", "NoRevision"]),
         ("approved and denied", Some(Access::Denied), &manual, None, ["Denied", "NoFleetSelects", "NotMatched"]),
     ] {
-        previous = after(&agent(&previous, access), &BTreeSet::new(), catalog).expect("a status");
+        previous = after(&agent(&previous, access), &BTreeSet::new(), snapshot).expect("a status");
         assert_eq!(previous.fleet.as_deref(), fleet, "{case}");
         let shown = [ConditionType::Accepted, ConditionType::Matched, ConditionType::ConfigApplied]
             .map(|kind| reason(&previous, kind).unwrap_or_default());
@@ -109,7 +109,7 @@ fn leader_sets_observed_generation_of_disconnected_agents() {
         previous.observed_generation = 1;
         let mut revoked = agent(&previous, Some(Access::Revoked));
         revoked.metadata.generation = Some(2);
-        let after = after(&revoked, &gone, &catalog(&[])).expect("a status");
+        let after = after(&revoked, &gone, &snapshot(&[])).expect("a status");
         let accepted = find(&after.conditions, ConditionType::Accepted).expect("a condition");
         assert_eq!((after.observed_generation, accepted.observed_generation), (2, Some(2)), "{connected}");
     }
@@ -118,7 +118,7 @@ fn leader_sets_observed_generation_of_disconnected_agents() {
 /// Returns the fleet and the conditions in the new status, or `None` if the leader writes no status.
 fn planned(previous: &AgentStatus, gone: &[&str], fleets: &[(&str, &str)]) -> Option<(Option<String>, Vec<String>)> {
     let gone = gone.iter().filter_map(|identity| HolderIdentity::parse(identity)).collect();
-    let after = after(&agent(previous, None), &gone, &catalog(fleets))?;
+    let after = after(&agent(previous, None), &gone, &snapshot(fleets))?;
     let shown = after.conditions.iter().filter(|it| ["Matched", "Connected"].contains(&it.type_.as_str()));
     Some((after.fleet, shown.map(|it| format!("{}={}", it.type_, it.status)).collect()))
 }
@@ -155,16 +155,15 @@ fn status_drops_effective_config_secret_that_the_fleet_does_not_store() {
         ("the hash alone is wanted", "edge", EffectiveConfigDetail::Hash, false),
         ("another fleet", "core", EffectiveConfigDetail::Stored, false),
     ] {
-        let fleets = catalog(&[("telemetry", fleet)]);
-        let fleets =
-            fleets.fleets().map(|fleet| Arc::new(FleetEntry { effective_config: detail, ..(**fleet).clone() }));
+        let fleets = snapshot(&[("telemetry", fleet)]);
+        let fleets = fleets.iter().map(|fleet| Arc::new(FleetEntry { effective_config: detail, ..(**fleet).clone() }));
         let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld };
-        let catalog = Catalog::new(fleets.collect(), policy, 1);
-        let after = after(&agent(&previous, None), &BTreeSet::new(), &catalog).expect("a status");
+        let snapshot = FleetSnapshot::new(fleets.collect(), policy, 1);
+        let after = after(&agent(&previous, None), &BTreeSet::new(), &snapshot).expect("a status");
         let config = after.effective_config.expect("a configuration");
         assert_eq!(config.secret_ref.is_some(), expected, "{case}");
     }
-    let lost = after(&agent(&previous, None), &BTreeSet::new(), &catalog(&[]));
+    let lost = after(&agent(&previous, None), &BTreeSet::new(), &snapshot(&[]));
     let config = lost.and_then(|status| status.effective_config).expect("a configuration");
     assert_eq!((config.hash.as_str(), config.secret_ref), ("aa", None), "no fleet");
 }
@@ -172,7 +171,7 @@ fn status_drops_effective_config_secret_that_the_fleet_does_not_store() {
 #[test]
 fn leader_keeps_unchanged_status_of_disconnected_agents() {
     let previous = status("False", Some("edge"));
-    let here = catalog(&[("telemetry", "edge")]);
+    let here = snapshot(&[("telemetry", "edge")]);
     assert_eq!(after(&agent(&previous, None), &BTreeSet::new(), &here), Some(previous));
     let mut later = status("False", Some("edge"));
     later.connection.as_mut().expect("a connection").identity = "future:telemetry/edge".into();
