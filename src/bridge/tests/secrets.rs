@@ -1,11 +1,14 @@
 //! Agents quote their configuration in error messages. The operator redacts everything that came from a Secret.
 
 use opamp::{
-    messages::{ConnectionSettingsStatus, RemoteConfigStatuses as State},
+    messages::{ConnectionSettingsStatus, ConnectionSettingsStatuses, RemoteConfigStatuses as State},
     offers::OfferKind,
 };
 
-use super::bench::{Agent, Replica, fleet, offered};
+use super::{
+    bench::{Agent, Replica, fleet, offered},
+    settings::{able, about, by_token, plain, settings},
+};
 
 fn edge(secret: &str) -> Vec<crate::fleets::FleetEntry> {
     vec![fleet("telemetry", "edge").giving_secret(secret)]
@@ -106,4 +109,19 @@ async fn previous_revision_is_dropped_after_the_new_one_is_applied() {
     assert_eq!(previous_states(&replica), Some(2));
     socket.send_one(&agent.about(&hash, State::Applied, ""));
     assert_eq!(previous_states(&replica), Some(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn previous_token_is_redacted_until_the_new_settings_are_applied() {
+    let replica = Replica::alone(plain("Bearer canary-one"));
+    let (socket, mut agent) = (by_token(&replica), able());
+    agent.join(&socket).expect("an offer");
+    replica.publish(plain("Bearer canary-two"));
+    let (hash, _) = socket.due().iter().find_map(settings).expect("settings");
+    socket.send_one(&about(&mut agent, &hash, ConnectionSettingsStatuses::Failed, "keeping Bearer canary-one"));
+    replica.settled().await;
+    let written = everything(&replica);
+    assert!(written.contains("keeping") && !written.contains("canary"), "{written}");
+    socket.send_one(&about(&mut agent, &hash, ConnectionSettingsStatuses::Applied, ""));
+    assert_eq!(replica.bridge.sessions.inspect(agent.uid, |state| state.assignment.previous_fleets.len()), Some(0));
 }

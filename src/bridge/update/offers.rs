@@ -32,6 +32,7 @@ impl AgentUpdate<'_> {
         self.state.suspended_until.take_if(|until| *until <= self.now.instant);
         self.refresh_assignment();
         self.refresh_connection_settings(presence.channel);
+        self.forget_previous_secrets();
         self.review_open_request();
         self.request_approval_slot();
         self.audit_admission();
@@ -51,11 +52,6 @@ impl AgentUpdate<'_> {
         let update = state.assignment.refresh(&inputs.fleets, &input, seen, self.now.instant);
         let next = state.fleet().map_or(Acceptance::Admitted, |fleet| acceptance(fleet, &inputs.objects));
         let previous = mem::replace(&mut state.fleet_acceptance, next);
-        let config = &state.session.record().offers[OfferKind::RemoteConfig];
-        if state.offer().remote_config.is_some_and(|offered| config.is_applied(offered.hash.as_bytes())) {
-            // The agent no longer quotes a previous configuration.
-            state.assignment.previous_fleets = Vec::new();
-        }
         self.write((previous != next).then_some(Urgency::Configuration));
         self.write(update.urgency);
         self.actions.list.extend(update.outdated.map(AgentAction::RefreshFleet));
@@ -77,6 +73,22 @@ impl AgentUpdate<'_> {
         state.certificate_requests = desired.certificate_requests().unwrap_or(state.certificate_requests);
         state.connection_settings = next.map(Box::new);
         self.write(is_changed.then_some(Urgency::Configuration));
+    }
+
+    /// Drops the previous states of fleets once the agent has replaced the secrets that it got from them.
+    fn forget_previous_secrets(&mut self) {
+        let (offer, session) = (self.state.offer(), &self.state.session);
+        let has_applied = |kind| {
+            offer.of(kind).is_some_and(|offer| {
+                session.record().offers[kind].is_applied(offer.hash.as_bytes())
+                    || session.delivered(kind) == Some(offer.hash)
+            })
+        };
+        if has_applied(OfferKind::RemoteConfig) {
+            let previous = &mut self.state.assignment.previous_fleets;
+            previous.retain(|fleet| fleet.credentials.is_some() && !has_applied(OfferKind::ConnectionSettings));
+            previous.shrink_to_fit();
+        }
     }
 
     /// Requests a slot for an agent that waits for approval until its object shows this, and releases the slot then.
