@@ -171,6 +171,12 @@ impl AgentState {
         self.assignment.fleet()
     }
 
+    /// Returns the namespace of the agent's object if a session has claimed it. Any user can create an unclaimed object
+    /// in their own namespace, and must not get the agent's status that way.
+    fn claimed_namespace(&self) -> Option<&str> {
+        self.object.as_ref().filter(|object| object.epoch() > 0).map(|object| &*object.namespace)
+    }
+
     /// Returns the last revision that any replica has offered to the agent.
     pub fn last_offered_revision(&self) -> Option<&RevisionSummary> {
         self.object.as_deref()?.revision.as_ref()

@@ -72,7 +72,7 @@ impl AgentState {
     /// agent has an object but has not sent its description to this process, the assignment is a placeholder until the
     /// writer has read the object. The attributes in the object then determine the assignment.
     fn assignment_to_show(&self) -> Option<(AssignmentView, Option<&str>)> {
-        let home = self.object.as_ref().map(|object| &*object.namespace);
+        let home = self.claimed_namespace();
         let is_unread = home.is_some() && !self.is_status_read && self.session.record().description.is_none();
         let placeholder = is_unread.then_some((AssignmentView::Unmatched(UnmatchedCause::DescriptionMissing), None));
         let (shown, fleet) = self.assignment.shown().or(placeholder)?;
@@ -84,7 +84,8 @@ impl AgentState {
             Acceptance::Pending => (without_offer(shown), fleet.or(home)),
             // The object stays in its namespace.
             Acceptance::Denied | Acceptance::Revoked => {
-                (AssignmentView::Unmatched(UnmatchedCause::AccessDenied), home.or(fleet))
+                let denied_in = self.object.as_ref().map(|object| &*object.namespace);
+                (AssignmentView::Unmatched(UnmatchedCause::AccessDenied), denied_in.or(fleet))
             }
         })
     }

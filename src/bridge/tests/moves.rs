@@ -1,5 +1,7 @@
 //! The namespace of an agent's object.
 
+use serde_json::json;
+
 use super::bench::{Agent, OWN, Replica, fleet, namespace_of, text};
 use crate::api::condition::ConditionType;
 
@@ -64,8 +66,23 @@ async fn configuration_is_pushed_after_the_agent_object_changes_namespace() {
     let name = agent.uid.to_string();
     let status = replica.server.object("one", &name).expect("the object")["status"].clone();
     replica.server.delete("one", &name);
-    replica.server.put("two", &name, &serde_json::json!({"opamp.dev/fleet": "edge"}), &status);
+    replica.server.put("two", &name, &json!({"opamp.dev/fleet": "edge"}), &status);
     replica.settled().await;
     assert_eq!(socket.pushed().iter().filter_map(text).collect::<Vec<_>>(), ["of two"]);
     assert_eq!(namespace_of(&replica.server, agent.uid), "two");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unmatched_agent_ignores_an_object_that_another_tenant_created() {
+    let replica = Replica::alone(vec![fleet("telemetry", "windows").selecting("windows").giving("first")]);
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    let name = agent.uid.to_string();
+    replica.server.put("other", &name, &json!({}), &json!({}));
+    replica.server.modify("other", &name, &json!({"spec": {"access": "Denied"}}));
+    replica.settled().await;
+    socket.send_one(&agent.report());
+    replica.settled().await;
+    assert!(!socket.is_closed());
+    assert!(replica.server.object("other", &name).expect("the object")["status"]["connection"].is_null());
+    assert!(replica.server.object(OWN, &name).is_some());
 }
