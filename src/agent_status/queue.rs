@@ -144,7 +144,9 @@ impl WriteQueue {
                 Some(merge(QueuePosition { rank: now + Urgency::Other.priority_delay(), due }, newer))
             }
             StatusWriteResult::Failed => {
-                Some(QueuePosition { due: entry.backoff.failed(now), ..merge(position, newer) })
+                // With their old ranks, the writes that one namespace always rejects would use up the budget.
+                let rank = newer.map_or(now + Urgency::Other.priority_delay(), |newer| newer.rank);
+                Some(QueuePosition { rank, due: entry.backoff.failed(now) })
             }
             StatusWriteResult::Postponed => Some(QueuePosition { due: now, ..merge(position, newer) }),
         };
@@ -250,6 +252,17 @@ mod tests {
         let writes = drain(&mut queue, start + seconds(2));
         let expected: Vec<_> = (1..=5).flat_map(|number| [agent(number), agent(number + 10)]).collect();
         assert_eq!(writes.into_iter().map(|(uid, _)| uid).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn failed_write_waits_behind_the_changes_of_other_agents() {
+        let start = Instant::now();
+        let mut queue = WriteQueue::default();
+        queue.touch(agent(1), Urgency::NewAgent, start);
+        queue.pop(start + seconds(1)).expect("a write");
+        queue.finish(agent(1), StatusWriteResult::Failed, start + seconds(1));
+        queue.touch(agent(2), Urgency::Connection, start + seconds(2));
+        assert_eq!(queue.pop(start + seconds(3)), Ok((agent(2), WriteScope::Everything)));
     }
 
     #[test]

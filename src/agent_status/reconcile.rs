@@ -112,8 +112,11 @@ impl AgentWrite<'_> {
         } else if missing_in.is_some() && !view.is_connected() || !self.reserve_object(view) {
             return Ok(self.finish(view));
         } else {
-            *self.object =
-                self.create(view).await.inspect_err(|_| self.context.writer.quota.lock().release(self.uid))?;
+            match self.create(view).await.inspect_err(|_| self.context.writer.quota.lock().release(self.uid)) {
+                // A quota or policy may reject the object forever, and the session stays until the write ends.
+                Err(RequestError::Refused(_)) if !view.is_connected() => return Ok(self.finish(view)),
+                created => *self.object = created?,
+            }
         }
         Ok(Continue(()))
     }

@@ -247,3 +247,18 @@ async fn agents_beyond_the_limit_get_their_object_when_another_is_deleted() {
     advance_clock(Duration::from_secs(61)).await;
     assert!(bench.server.object("telemetry", &agent(2).to_string()).is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn rejected_object_is_retried_only_while_the_agent_is_connected() {
+    let bench = TestWriter::empty();
+    for _ in 0..10 {
+        bench.server.fail_next(Fault::Refuse { code: 403, reason: "Forbidden", retry_after: 0 });
+    }
+    bench.change(agent(1), |_| {});
+    advance_clock(Duration::from_secs(2)).await;
+    assert_eq!(bench.server.requests(), ["POST telemetry"; 2]);
+    bench.disconnect(agent(1));
+    bench.wait_until_written().await;
+    assert_eq!(bench.server.requests(), ["POST telemetry"]);
+    assert_eq!(bench.calls(), [ViewsCall::Finished { claim_number: 1 }]);
+}

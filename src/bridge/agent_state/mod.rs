@@ -228,7 +228,9 @@ impl AgentState {
     pub fn may_be_dropped(&self, kept_for: Duration, owner: &HolderIdentity, now: Now) -> bool {
         let is_obsolete = matches!(self.status.owner, StatusOwner::Released(since)
             if since + kept_for <= now.instant || self.remote_session(owner).is_some());
-        self.session.is_removable(now) && (is_obsolete || self.session.presence().is_none())
+        // The writer never releases the status of an agent that may not have an object.
+        let is_refused = matches!(self.approval, ApprovalWait::LimitReached) && self.claimed_namespace().is_none();
+        self.session.is_removable(now) && (is_obsolete || is_refused || self.session.presence().is_none())
     }
 
     /// Returns the remote session that was the last to write the agent's object.

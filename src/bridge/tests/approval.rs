@@ -13,6 +13,7 @@ use crate::{
     agent_status::tests::api_server::ApiServer,
     api::{
         condition::{ConditionType, find},
+        enrollment::Approval,
         identity::Audience,
     },
     fleets::FleetEntry,
@@ -149,4 +150,19 @@ async fn pending_agent_is_rejected_while_its_object_cannot_be_written() {
     advance(Duration::from_secs(60)).await;
     replica.settled().await;
     assert_eq!(unavailable(&socket.send_one(&agent.heartbeat())), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sessions_above_the_approval_limit_are_dropped_after_a_disconnect() {
+    let mut automatic = manual();
+    automatic.enrollment.approval = Approval::Automatic;
+    let replica = Replica::alone(vec![automatic]);
+    let all = wait_for_approval(&replica, 451);
+    replica.publish(vec![manual()]);
+    for (socket, ..) in all {
+        socket.due();
+        socket.close();
+    }
+    advance(Duration::from_secs(900)).await;
+    assert_eq!((replica.server.list().len(), replica.bridge.sessions.uids().len()), (450, 0));
 }
