@@ -225,61 +225,41 @@ mod tests {
         acknowledged
     }
 
-    #[test]
-    fn rereading_the_object_detects_claims_by_other_replicas() {
-        let sent = |acknowledged: &mut AcknowledgedAgent| acknowledged.record_claim(1);
-        let confirmed = |acknowledged: &mut AcknowledgedAgent| {
-            acknowledged.record_claim(1);
-            acknowledged.update(stored("opamp-operator-0", "second", 5), None);
-        };
-        let nothing = |_: &mut AcknowledgedAgent| {};
-        let word = |by: Option<AgentStatus>, lost_claim: Option<u64>| match (by, lost_claim) {
+    /// Reads the object with this owner. Returns the epoch of the next write, and what has happened to the claim.
+    fn reread(mut copy: AcknowledgedAgent, replica: &str, incarnation: &str, epoch: i64) -> (i64, &'static str) {
+        let by = copy.update_after_read(stored(replica, incarnation, epoch), &owner());
+        let result = match (by, copy.lost_claim()) {
             (None, _) => "kept",
             (Some(_), None) => "claimed elsewhere",
             (Some(_), Some(_)) => "superseded",
         };
-        for (case, before, (replica, incarnation, epoch), expected_epoch, expected) in [
-            (
-                "unclaimed, unchanged",
-                &nothing as &dyn Fn(&mut AcknowledgedAgent),
-                ("opamp-operator-1", "x", 4),
-                5,
-                "claimed elsewhere",
-            ),
-            ("unclaimed, claimed elsewhere", &nothing, ("opamp-operator-1", "x", 5), 6, "claimed elsewhere"),
-            (
-                "claimed with the highest epoch",
-                &nothing,
-                ("opamp-operator-1", "x", i64::MAX),
-                i64::MAX,
-                "claimed elsewhere",
-            ),
-            ("claim sent, and it was written", &sent, ("opamp-operator-0", "second", 5), 5, "kept"),
-            ("claim sent, and it was not written", &sent, ("opamp-operator-1", "x", 4), 5, "claimed elsewhere"),
-            ("claim sent, but another replica was faster", &sent, ("opamp-operator-1", "x", 5), 6, "claimed elsewhere"),
-            ("confirmed, and kept", &confirmed, ("opamp-operator-0", "second", 5), 5, "kept"),
-            ("confirmed, and claimed elsewhere", &confirmed, ("opamp-operator-1", "x", 6), 7, "superseded"),
-            ("confirmed, and claimed by its next run", &confirmed, ("opamp-operator-0", "third", 6), 7, "superseded"),
-            (
-                "claimed, then recreated by another replica",
-                &confirmed,
-                ("opamp-operator-1", "x", 1),
-                6,
-                "claimed elsewhere",
-            ),
-            (
-                "claimed, then recreated by another replica as often",
-                &confirmed,
-                ("opamp-operator-1", "x", 5),
-                6,
-                "claimed elsewhere",
-            ),
-        ] {
-            let mut acknowledged = acknowledged();
-            before(&mut acknowledged);
-            let by = acknowledged.update_after_read(stored(replica, incarnation, epoch), &owner());
-            let found = word(by, acknowledged.lost_claim());
-            assert_eq!((acknowledged.epoch_for(1), found), (expected_epoch, expected), "{case}");
+        (copy.epoch_for(1), result)
+    }
+
+    #[test]
+    fn rereading_the_object_detects_claims_by_other_replicas() {
+        let (this, other) = ("opamp-operator-0", "opamp-operator-1");
+        for (found, next) in [(4, 5), (5, 6), (i64::MAX, i64::MAX)] {
+            assert_eq!(reread(acknowledged(), other, "x", found), (next, "claimed elsewhere"));
+        }
+        let sent = || {
+            let mut copy = acknowledged();
+            copy.record_claim(1);
+            copy
+        };
+        assert_eq!(reread(sent(), this, "second", 5), (5, "kept"), "written");
+        assert_eq!(reread(sent(), other, "x", 4), (5, "claimed elsewhere"), "not written");
+        assert_eq!(reread(sent(), other, "x", 5), (6, "claimed elsewhere"), "another replica was faster");
+        let confirmed = || {
+            let mut copy = sent();
+            copy.update(stored(this, "second", 5), None);
+            copy
+        };
+        assert_eq!(reread(confirmed(), this, "second", 5), (5, "kept"));
+        assert_eq!(reread(confirmed(), other, "x", 6), (7, "superseded"));
+        assert_eq!(reread(confirmed(), this, "third", 6), (7, "superseded"), "the next run of this replica");
+        for epoch in [1, 5] {
+            assert_eq!(reread(confirmed(), other, "x", epoch), (6, "claimed elsewhere"), "created again: {epoch}");
         }
     }
 

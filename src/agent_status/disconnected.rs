@@ -266,46 +266,52 @@ mod tests {
             ("another fleet", json!({}), "other-uid", AgentReason::NoRevision),
             ("cannot", json!({"capabilities": ["ReportsStatus"]}), "fleet-uid", AgentReason::Unsupported),
             ("nothing", json!({"remoteConfig": {}}), "fleet-uid", AgentReason::NothingToApply),
+        ] {
+            assert_eq!(config_applied(&connected_with(&change), fleet_uid).0, expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn config_applied_follows_the_last_report() {
+        for (case, change, expected) in [
             (
                 "failed",
                 json!({"remoteConfig": {"offered": "aa", "lastReported": "aa", "status": "Failed",
                     "since": "2026-11-29T12:00:00Z"}}),
-                "fleet-uid",
                 AgentReason::ConfigFailed,
             ),
             (
                 "failed before",
                 json!({"remoteConfig": {"offered": "aa", "lastReported": "bb", "status": "Applied",
                 "failed": {"hash": "aa", "error": "no", "at": "2026-11-29T12:00:00Z"}}}),
-                "fleet-uid",
                 AgentReason::ConfigFailed,
             ),
             (
                 "of another hash",
                 json!({"remoteConfig": {"offered": "aa", "lastReported": "bb", "status": "Applied"}}),
-                "fleet-uid",
                 AgentReason::Pending,
             ),
             (
                 "applying",
                 json!({"remoteConfig": {"offered": "aa", "lastReported": "aa", "status": "Applying",
                     "since": "2026-11-29T12:00:00Z"}}),
-                "fleet-uid",
                 AgentReason::Applying,
             ),
             (
                 "silent",
                 json!({"capabilities": ["AcceptsRemoteConfig"], "remoteConfig": {"offered": "aa"}}),
-                "fleet-uid",
                 AgentReason::ReportUnsupported,
             ),
         ] {
-            let mut status = serde_json::to_value(connected()).expect("JSON");
-            for (key, value) in change.as_object().expect("an object") {
-                status[key] = value.clone();
-            }
-            let status = serde_json::from_value(status).expect("a status");
-            assert_eq!(config_applied(&status, fleet_uid).0, expected, "{case}");
+            assert_eq!(config_applied(&connected_with(&change), "fleet-uid").0, expected, "{case}");
         }
+    }
+
+    fn connected_with(change: &serde_json::Value) -> AgentStatus {
+        let mut status = serde_json::to_value(connected()).expect("JSON");
+        for (key, value) in change.as_object().expect("an object") {
+            status[key] = value.clone();
+        }
+        serde_json::from_value(status).expect("a status")
     }
 }

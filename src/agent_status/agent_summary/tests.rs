@@ -27,9 +27,8 @@ fn time(text: &str) -> Timestamp {
     text.parse().expect("a time")
 }
 
-#[test]
-fn agent_summary_contains_all_required_status_fields() {
-    let status = json!({
+fn full_status() -> Value {
+    json!({
         "observedGeneration": 2,
         "fleet": "edge",
         "connection": {"transport": "Carrier pigeon", "replica": "opamp-1", "incarnation": "ab12", "epoch": 4,
@@ -51,8 +50,12 @@ fn agent_summary_contains_all_required_status_fields() {
             {"type": "Accepted", "status": "False", "reason": "PendingApproval", "message": "",
                 "lastTransitionTime": "2026-11-29T12:30:00Z"},
         ],
-    });
-    let summary = summarise(observed(UID, "telemetry", &status), &mut Interner::default()).expect("a summary");
+    })
+}
+
+#[test]
+fn agent_summary_contains_all_required_status_fields() {
+    let summary = summarise(observed(UID, "telemetry", &full_status()), &mut Interner::default()).expect("a summary");
     let connection = summary.connection.clone().expect("claimed");
     assert_eq!((&*connection.replica, &*connection.incarnation, connection.epoch), ("opamp-1", "ab12", 4));
     assert_eq!((summary.fleet.as_deref(), summary.last_fleet.as_deref()), (Some("edge"), None));

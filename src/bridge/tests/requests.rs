@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::{Timestamp, ToSpan as _};
+use k8s_openapi::api::core::v1::Secret;
 use kube::{ResourceExt as _, runtime::watcher::Event};
 use opamp::messages::{
     AgentToServer, CertificateRequest, ConnectionSettingsRequest, ConnectionSettingsStatuses as State,
@@ -103,22 +104,22 @@ async fn agent_receives_and_uses_its_certificate_and_the_status_shows_it() {
     assert_eq!(used.secret_ref.map(|secret| secret.name), Some(secret.name_any()));
     assert!(used.in_use_since.is_some());
     assert_eq!(certificate_issued(&status).map(|(reason, _)| reason).as_deref(), Some("True, CertificateValid"));
-
-    // After a restart and a replacement of the CA, the agent can use the token of its fleet again, as if its
-    // certificate had expired.
-    let server = replica.server.clone();
     drop(socket);
-    replica.kill();
-    let replica = Replica::with(server, ("opamp-operator-0", "second"), vec![issuing()]);
+    assert_token_needs_a_new_ca(replica, &leader, secret, &agent);
+}
+
+/// After a restart, the agent can use the token of its fleet again only if the CA was replaced.
+fn assert_token_needs_a_new_ca(previous: Replica, leader: &Leader, secret: Secret, agent: &Agent) {
+    let replica = Replica::with(previous.server.clone(), ("opamp-operator-0", "second"), vec![issuing()]);
+    previous.kill();
     replica.certificates.apply_event(&None, Event::Init);
     replica.certificates.apply_event(&None, Event::InitDone);
     leader.trusted_by(&replica);
     replica.show_secret(secret);
-    let came_by_token =
-        |replica: &Replica| new_uid(&by_token(replica).send_one(&Agent::of(agent.uid).report())).is_none();
-    assert!(!came_by_token(&replica), "AMB-28");
+    let accepts_token = || new_uid(&by_token(&replica).send_one(&Agent::of(agent.uid).report())).is_none();
+    assert!(!accepts_token(), "AMB-28");
     Leader::new().trusted_by(&replica);
-    assert!(came_by_token(&replica));
+    assert!(accepts_token());
 }
 
 #[tokio::test(start_paused = true)]

@@ -268,27 +268,11 @@ impl World {
                     self.send(bytes, delivery);
                 }
             }
-            Event::Arrive(index) => {
-                if !self.delayed.is_empty() {
-                    let (channel, bytes) = self.delayed.remove(index % self.delayed.len());
-                    let _ = self.harness.receive_bytes(channel, bytes);
-                    self.react();
-                }
-            }
+            Event::Arrive(index) => self.deliver_delayed(index),
             Event::GoBack => self.agent.go_back(),
             Event::Reconnect(transport, end) => self.reconnect(transport, end),
-            Event::Restart(transport) => {
-                self.reconnect(transport, PreviousSessionEnd::Seen);
-                self.restarts += 1;
-                self.agent.number = FIRST_NUMBER - 1_000 * self.restarts;
-                self.agent.owed = ALL.into();
-            }
-            Event::SayGoodbye(delivery) => {
-                let message = say(self.agent.number).capable(REPORTS_SETTINGS).goodbye();
-                self.agent.number += 1;
-                self.send(message.bytes(), delivery);
-                self.reconnect(self.agent.transport(), PreviousSessionEnd::Seen);
-            }
+            Event::Restart(transport) => self.restart_agent(transport),
+            Event::SayGoodbye(delivery) => self.say_goodbye(delivery),
             Event::Offer(which) => {
                 self.content = ["good-1", "good-2", "bad-1", "bad-2"][usize::from(which)].into();
                 self.harness.offer.remote_config = offering(&self.content).remote_config;
@@ -304,6 +288,28 @@ impl World {
             Event::Wait(seconds) => self.wait(seconds),
             Event::ServerRestart => self.restart_server(),
         }
+    }
+
+    fn deliver_delayed(&mut self, index: usize) {
+        if !self.delayed.is_empty() {
+            let (channel, bytes) = self.delayed.remove(index % self.delayed.len());
+            let _ = self.harness.receive_bytes(channel, bytes);
+            self.react();
+        }
+    }
+
+    fn restart_agent(&mut self, transport: Transport) {
+        self.reconnect(transport, PreviousSessionEnd::Seen);
+        self.restarts += 1;
+        self.agent.number = FIRST_NUMBER - 1_000 * self.restarts;
+        self.agent.owed = ALL.into();
+    }
+
+    fn say_goodbye(&mut self, delivery: DeliveryResult) {
+        let message = say(self.agent.number).capable(REPORTS_SETTINGS).goodbye();
+        self.agent.number += 1;
+        self.send(message.bytes(), delivery);
+        self.reconnect(self.agent.transport(), PreviousSessionEnd::Seen);
     }
 
     fn send(&mut self, bytes: Bytes, delivery: DeliveryResult) {
