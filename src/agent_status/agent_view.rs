@@ -22,7 +22,7 @@ pub struct AgentView {
     pub uid: InstanceUid,
     /// The namespace in which the agent's object belongs. If the object is in another namespace, the writer moves it.
     pub namespace: String,
-    /// The number of the session within this process. Each new number claims the status with the next epoch. To claim
+    /// The number of the claim within this process. Each new number claims the status with the next epoch. To claim
     /// the status again after another replica has claimed it, change the number.
     pub claim_number: u64,
     /// What the agent has reported to this process.

@@ -27,7 +27,7 @@ impl Default for ObjectLimits {
 
 /// How many objects exist, according to the watch.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(super) struct Occupied {
+pub(super) struct ObjectUsage {
     pub(super) agents: usize,
     /// The objects of agents that no fleet has ever selected. `None` if a fleet selects the new agent.
     pub(super) unmatched: Option<usize>,
@@ -53,14 +53,14 @@ impl ObjectQuota {
 
     /// Reserves an object for an agent. Returns `false` if the limit is reached, or if the agent's client already has
     /// its share of what is left.
-    pub(super) fn reserve(&mut self, uid: InstanceUid, occupied: Occupied) -> bool {
+    pub(super) fn reserve(&mut self, uid: InstanceUid, usage: ObjectUsage) -> bool {
         self.release(uid);
-        let free = self.limits.agents.saturating_sub(occupied.agents + self.creating.len());
+        let free = self.limits.agents.saturating_sub(usage.agents + self.creating.len());
         let creating = self.creating.values().filter(|is_unmatched| **is_unmatched).count();
-        let is_below_limit = occupied.unmatched.is_none_or(|unmatched| unmatched + creating < self.limits.unmatched);
-        let is_reserved = is_below_limit && occupied.share.may_grow(free);
+        let is_below_limit = usage.unmatched.is_none_or(|unmatched| unmatched + creating < self.limits.unmatched);
+        let is_reserved = is_below_limit && usage.share.may_grow(free);
         if is_reserved {
-            self.creating.insert(uid, occupied.unmatched.is_some());
+            self.creating.insert(uid, usage.unmatched.is_some());
         } else {
             self.rejected.insert(uid);
         }
@@ -92,7 +92,8 @@ impl ObjectQuota {
 mod tests {
     use super::*;
 
-    const EMPTY: Occupied = Occupied { agents: 0, unmatched: None, share: ShareUsage { client: 0, namespace: 0 } };
+    const EMPTY: ObjectUsage =
+        ObjectUsage { agents: 0, unmatched: None, share: ShareUsage { client: 0, namespace: 0 } };
 
     fn quota() -> ObjectQuota {
         ObjectQuota::new(ObjectLimits { agents: 4, unmatched: 1 })
@@ -110,7 +111,7 @@ mod tests {
         }
         assert!(!quota.reserve(agent(5), EMPTY));
         quota.created(|uid| *uid == agent(1));
-        let one = Occupied { agents: 1, ..EMPTY };
+        let one = ObjectUsage { agents: 1, ..EMPTY };
         assert!(!quota.reserve(agent(5), one));
         quota.release(agent(2));
         assert!(quota.reserve(agent(5), one));
@@ -119,7 +120,7 @@ mod tests {
     #[test]
     fn unmatched_agents_have_their_own_object_limit() {
         let mut quota = quota();
-        let unmatched = Occupied { unmatched: Some(0), ..EMPTY };
+        let unmatched = ObjectUsage { unmatched: Some(0), ..EMPTY };
         assert!(quota.reserve(agent(1), unmatched));
         assert!(!quota.reserve(agent(2), unmatched));
         assert!(quota.reserve(agent(3), EMPTY));
@@ -128,7 +129,7 @@ mod tests {
     #[test]
     fn object_creation_is_retried_every_minute() {
         let (mut quota, start) = (quota(), Instant::now());
-        let full = Occupied { agents: 4, ..EMPTY };
+        let full = ObjectUsage { agents: 4, ..EMPTY };
         assert!(!quota.reserve(agent(1), full));
         for (seconds, expected) in [(0, 1), (59, 0), (60, 1), (119, 0)] {
             assert_eq!(quota.retries(start + Duration::from_secs(seconds)).len(), expected, "{seconds} s");
@@ -140,8 +141,8 @@ mod tests {
     #[test]
     fn one_client_cannot_take_all_objects() {
         let mut quota = ObjectQuota::new(ObjectLimits { agents: 100, unmatched: 0 });
-        let others = Occupied { agents: 90, ..EMPTY };
-        let greedy = Occupied { share: ShareUsage { client: 90, namespace: 90 }, ..others };
+        let others = ObjectUsage { agents: 90, ..EMPTY };
+        let greedy = ObjectUsage { share: ShareUsage { client: 90, namespace: 90 }, ..others };
         assert!(!quota.reserve(agent(1), greedy));
         assert!(quota.reserve(agent(2), others), "another client");
     }

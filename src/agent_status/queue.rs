@@ -163,7 +163,7 @@ impl WriteQueue {
         waiting.into_iter().for_each(|(uid, position)| self.enqueue(uid, QueuePosition { due: now, ..position }));
     }
 
-    /// Removes the state of agents that had no write or failure recently. Cheap.
+    /// Removes the state of agents that had no write or failure recently.
     pub(super) fn remove_inactive(&mut self, now: Instant) {
         let is_busy = |entry: &Entry| entry.waiting.is_some() || entry.in_flight.is_some();
         self.agents.retain(|_, entry| is_busy(entry) || !entry.backoff.is_idle(now));

@@ -23,9 +23,9 @@ use super::{
     agent_view::AgentView,
     labels::labels,
     merge_patch::{changes_only_texts, difference},
-    object_limit::Occupied,
+    object_limit::ObjectUsage,
     queue::{StatusWriteResult, WriteScope},
-    render::{Stamp, render},
+    render::{RenderContext, render},
     writer::WriterContext,
 };
 use crate::{
@@ -129,7 +129,7 @@ impl AgentWrite<'_> {
             namespace: cache.counts(&view.namespace).agents,
         };
         let unmatched = view.fleet().is_none().then(|| cache.counts(&writer.own_namespace).never_matched);
-        writer.quota.lock().reserve(self.uid, Occupied { agents: cache.total(), unmatched, share })
+        writer.quota.lock().reserve(self.uid, ObjectUsage { agents: cache.total(), unmatched, share })
     }
 
     /// Creates the object in the agent's namespace. If another replica was faster, the next step reads the object.
@@ -182,8 +182,8 @@ impl AgentWrite<'_> {
         let (api, name) = (self.api(&view.namespace), self.uid.to_string());
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
         let (epoch, generation) = (self.object.epoch_for(view.claim_number), self.object.generation);
-        let stamp = Stamp { owner: &self.context.writer.owner, epoch, generation, now: Timestamp::now() };
-        let (current, wanted) = (self.object.status(), json!(render(view, &self.object.previous(), stamp)));
+        let context = RenderContext { owner: &self.context.writer.owner, epoch, generation, now: Timestamp::now() };
+        let (current, wanted) = (self.object.status(), json!(render(view, &self.object.previous(), context)));
         if let Some(status) = difference(&current, &wanted) {
             if self.scope == WriteScope::SkipTextOnly && changes_only_texts(&status, &current, &wanted) {
                 self.result = StatusWriteResult::TextsDeferred;

@@ -42,7 +42,7 @@ pub trait AgentViews: Send + Sync + 'static {
     /// call [`StatusWriter::mark_changed`], or the writer keeps a few kilobytes.
     fn view(&self, uid: &InstanceUid) -> Option<AgentView>;
 
-    /// Reports the status of an object that existed before this process met the agent. The writer reads the object once
+    /// Reports the status of an object that existed before the agent connected here. The writer reads the object once
     /// before the first write, and again if another replica's session claims it before that. See
     /// [`super::from_status::record_from_status`]. The writer then calls [`Self::view`] again, which returns `None` if
     /// the object belongs to that session.
@@ -50,7 +50,7 @@ pub trait AgentViews: Send + Sync + 'static {
 
     /// Reports that another replica's session has claimed the agent from this session, with this status. The writer
     /// writes nothing more for this session, which may be older than the one in the latest view. If this session is
-    /// still alive and began before the other one (see `by.connection.since`), give the view a new session number and
+    /// still alive and began before the other one (see `by.connection.since`), give the view a new claim number and
     /// call [`StatusWriter::mark_changed`].
     fn superseded(&self, uid: &InstanceUid, claim_number: u64, by: &AgentStatus);
 

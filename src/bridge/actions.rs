@@ -59,5 +59,5 @@ pub struct ReportedText {
     pub summary: EffectiveConfigSummary,
     pub fleet: Arc<FleetEntry>,
     /// The fleets whose secrets the text may contain.
-    pub quotable: Vec<Arc<FleetEntry>>,
+    pub fleets_to_redact: Vec<Arc<FleetEntry>>,
 }

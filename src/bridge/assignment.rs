@@ -23,7 +23,7 @@ use crate::{
 
 /// How long the status does not show a state that will probably change soon: the agent has not sent its description
 /// yet, the first revision of its fleet is not ready, or this replica is behind the others.
-pub const SETTLING: Duration = Duration::from_secs(10);
+pub const STATUS_DEBOUNCE: Duration = Duration::from_secs(10);
 
 /// Maximum number of previous fleet states whose secrets the agent may still quote. More changes than this take several
 /// minutes.
@@ -37,9 +37,9 @@ pub struct AgentAssignment {
     /// The generation of the fleets that the assignment is based on. `None` if the assignment is outdated.
     generation: Option<u64>,
     /// The assignment that the status shows.
-    shown: Option<Arc<Assignment>>,
+    in_status: Option<Arc<Assignment>>,
     /// Since when the status does not show a change because the assignment will probably change again soon.
-    unsettled_since: Option<Instant>,
+    debounced_since: Option<Instant>,
     /// The epoch that this replica no longer waits for.
     skipped_epoch: i64,
     /// Previous states of fleets with secrets. The agent may still quote these secrets in an error message.
@@ -100,13 +100,13 @@ impl AgentAssignment {
     }
 
     /// Updates the agent's fleet if it may have changed. Updates the status, too, but delays changes that are probably
-    /// temporary. `seen` is the last revision that the agent was offered, according to its object. Ignores snapshots
+    /// temporary. `last_offered` is the revision in the agent's object. Ignores snapshots
     /// that are older than the current one.
     pub fn refresh(
         &mut self,
         fleets: &FleetSnapshot,
         input: &AssignmentInput<'_>,
-        seen: Option<&RevisionSummary>,
+        last_offered: Option<&RevisionSummary>,
         now: Instant,
     ) -> AssignmentUpdate {
         if self.generation.is_none_or(|generation| generation < fleets.generation()) {
@@ -118,10 +118,10 @@ impl AgentAssignment {
             }
             self.assignment = Some(Arc::new(next));
             self.generation = Some(fleets.generation());
-        } else if self.unsettled_since.is_none() {
+        } else if self.debounced_since.is_none() {
             return AssignmentUpdate::default();
         }
-        self.update_shown(seen, now)
+        self.update_status(last_offered, now)
     }
 
     fn keep_previous_fleet(&mut self, previous: Arc<FleetEntry>) {
@@ -132,24 +132,24 @@ impl AgentAssignment {
         }
     }
 
-    /// Passes the assignment to the status, at once or after [`SETTLING`].
-    fn update_shown(&mut self, seen: Option<&RevisionSummary>, now: Instant) -> AssignmentUpdate {
+    /// Passes the assignment to the status, at once or after [`STATUS_DEBOUNCE`].
+    fn update_status(&mut self, last_offered: Option<&RevisionSummary>, now: Instant) -> AssignmentUpdate {
         let Some(next) = self.assignment.clone() else { return AssignmentUpdate::default() };
-        let urgency = urgency(self.shown.as_deref(), &next);
-        let lag = seen.filter(|seen| self.is_behind(seen));
+        let urgency = urgency(self.in_status.as_deref(), &next);
+        let lag = last_offered.filter(|last_offered| self.is_behind(last_offered));
         if lag.is_some() || urgency.is_some() && self.is_temporary(&next) {
-            let outdated = self.fleet().filter(|_| lag.is_some() && self.unsettled_since.is_none()).cloned();
-            let since = *self.unsettled_since.get_or_insert(now);
-            if now.saturating_duration_since(since) < SETTLING {
+            let outdated = self.fleet().filter(|_| lag.is_some() && self.debounced_since.is_none()).cloned();
+            let since = *self.debounced_since.get_or_insert(now);
+            if now.saturating_duration_since(since) < STATUS_DEBOUNCE {
                 return AssignmentUpdate { urgency: None, outdated };
             }
         }
-        if let Some(seen) = lag {
-            self.skipped_epoch = seen.epoch;
+        if let Some(last_offered) = lag {
+            self.skipped_epoch = last_offered.epoch;
         }
-        self.unsettled_since = None;
+        self.debounced_since = None;
         // Replace the value even if both show the same, so that the previous state of the fleet is released.
-        self.shown = Some(next);
+        self.in_status = Some(next);
         AssignmentUpdate { urgency, outdated: None }
     }
 
@@ -158,7 +158,7 @@ impl AgentAssignment {
         match assignment {
             Assignment::Unmatched(UnmatchedReason::DescriptionMissing)
             | Assignment::Matched(_, AssignmentOutcome::NotLoaded) => true,
-            Assignment::Matched(_, AssignmentOutcome::NoRevision) => self.shown.is_some(),
+            Assignment::Matched(_, AssignmentOutcome::NoRevision) => self.in_status.is_some(),
             Assignment::Matched(..) | Assignment::Unmatched(_) => false,
         }
     }
@@ -176,17 +176,19 @@ impl AgentAssignment {
 
     /// Returns whether another replica has offered the agent a revision of this fleet that this replica does not know
     /// yet.
-    pub fn is_behind(&self, seen: &RevisionSummary) -> bool {
+    pub fn is_behind(&self, last_offered: &RevisionSummary) -> bool {
         self.assigned().is_some_and(|(fleet, epoch, _)| {
-            *fleet.uid == *seen.fleet_uid && epoch < seen.epoch && self.skipped_epoch < seen.epoch
+            *fleet.uid == *last_offered.fleet_uid
+                && epoch < last_offered.epoch
+                && self.skipped_epoch < last_offered.epoch
         })
     }
 
     /// Returns the current offer. It is empty while it may be older than what the agent already has.
-    pub fn offer(&self, seen: Option<&RevisionSummary>) -> Offer {
+    pub fn offer(&self, last_offered: Option<&RevisionSummary>) -> Offer {
         match self.assignment.as_deref() {
             Some(Assignment::Matched(_, AssignmentOutcome::Offered { offer, .. }))
-                if !seen.is_some_and(|seen| self.is_behind(seen)) =>
+                if !last_offered.is_some_and(|last_offered| self.is_behind(last_offered)) =>
             {
                 offer.clone()
             }
@@ -195,8 +197,8 @@ impl AgentAssignment {
     }
 
     /// Returns the connection settings of the agent's fleet. They are independent of the configuration in the offer.
-    pub fn desired_connection_settings(&self, seen: Option<&RevisionSummary>) -> DesiredConnectionSettings<'_> {
-        match self.assigned().filter(|_| !seen.is_some_and(|seen| self.is_behind(seen))) {
+    pub fn desired_connection_settings(&self, last_offered: Option<&RevisionSummary>) -> DesiredConnectionSettings<'_> {
+        match self.assigned().filter(|_| !last_offered.is_some_and(|last_offered| self.is_behind(last_offered))) {
             Some((fleet, _, Some(connection))) => DesiredConnectionSettings::Settings { fleet, connection },
             Some((_, _, None)) => DesiredConnectionSettings::Nothing,
             None => DesiredConnectionSettings::Undetermined,
@@ -216,20 +218,20 @@ impl AgentAssignment {
 
     /// Returns the assignment that the status shows, and the namespace of its fleet. `None` if there is nothing to show
     /// yet.
-    pub fn shown(&self) -> Option<(AssignmentView, Option<&str>)> {
-        let shown = self.shown.as_deref()?;
-        Some((view(shown), fleet_of(shown).map(|fleet| &*fleet.namespace)))
+    pub fn in_status(&self) -> Option<(AssignmentView, Option<&str>)> {
+        let in_status = self.in_status.as_deref()?;
+        Some((view(in_status), fleet_of(in_status).map(|fleet| &*fleet.namespace)))
     }
 
     /// Returns when to check the assignment again, unless something else happens before.
     pub fn deadline(&self) -> Option<Instant> {
-        self.unsettled_since.and_then(|since| since.checked_add(SETTLING))
+        self.debounced_since.and_then(|since| since.checked_add(STATUS_DEBOUNCE))
     }
 
     /// Returns the fleets whose secrets the agent may quote: the current and previous states of its own fleet. While
     /// the fleet is unknown, returns all fleets, because the agent may have been a member of any of them before this
     /// process started.
-    pub fn quotable(&self, fleets: &FleetSnapshot) -> Vec<Arc<FleetEntry>> {
+    pub fn fleets_to_redact(&self, fleets: &FleetSnapshot) -> Vec<Arc<FleetEntry>> {
         let own = self.fleet();
         let others = fleets.iter().filter(|_| own.is_none());
         let all = own.into_iter().chain(&self.previous_fleets).chain(others);

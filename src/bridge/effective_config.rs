@@ -30,7 +30,7 @@ const TEXT_RATE: Rate = Rate { burst: 5, interval: Duration::from_secs(10) };
 
 /// The state of the text of one agent.
 #[derive(Debug, Default)]
-pub struct KeptEffectiveConfig {
+pub struct EffectiveConfigState {
     submitted: Option<Box<SubmittedText>>,
     requested_at: Option<Instant>,
     accepted_texts: TokenBucket,
@@ -51,7 +51,7 @@ struct SubmittedText {
     result: TextView,
 }
 
-impl KeptEffectiveConfig {
+impl EffectiveConfigState {
     /// Returns whether to submit a text that the agent has just reported. If so, the text counts towards the agent's
     /// limit.
     pub fn accept(&mut self, fleet: &FleetEntry, reported: &EffectiveConfigSummary, now: Instant) -> bool {
@@ -223,14 +223,14 @@ mod tests {
     fn stored_text_is_shown_only_for_the_same_configuration_and_fleet() {
         let unknown = EffectiveConfigView::Stored(TextView::Unknown);
         let shown = EffectiveConfigView::Stored(TextView::Stored { secret: "opamp-effective-1".into() });
-        let mut state = KeptEffectiveConfig::default();
+        let mut state = EffectiveConfigState::default();
         let (fleet_here, config) = (storing_fleet(), reported(1));
-        assert_eq!(KeptEffectiveConfig::view(Some(&state), Some(&fleet_here), Some(&config)), unknown);
+        assert_eq!(EffectiveConfigState::view(Some(&state), Some(&fleet_here), Some(&config)), unknown);
         assert!(state.accept(&fleet_here, &config, Instant::now()));
         state.record_submission(&fleet_here, &config, waits(), Instant::now());
-        assert_eq!(KeptEffectiveConfig::view(Some(&state), Some(&fleet_here), Some(&config)), unknown);
+        assert_eq!(EffectiveConfigState::view(Some(&state), Some(&fleet_here), Some(&config)), unknown);
         assert!(!state.record_result(&result("opamp-effective-2", None)), "of a previous text");
-        assert_eq!(KeptEffectiveConfig::view(Some(&state), Some(&fleet_here), Some(&config)), unknown);
+        assert_eq!(EffectiveConfigState::view(Some(&state), Some(&fleet_here), Some(&config)), unknown);
         assert!(state.record_result(&result(SECRET, None)));
         let other = fleet("Stored", "other", Offering::NoRevision);
         let (hash, none) = (fleet("Hash", "uid", Offering::NoRevision), fleet("None", "uid", Offering::NoRevision));
@@ -243,22 +243,22 @@ mod tests {
             ("nothing is wanted", Some(&none), Some(reported(1)), EffectiveConfigView::None),
             ("no fleet", None, Some(reported(1)), EffectiveConfigView::Hash),
         ] {
-            assert_eq!(KeptEffectiveConfig::view(Some(&state), fleet, reported.as_ref()), expected, "{case}");
+            assert_eq!(EffectiveConfigState::view(Some(&state), fleet, reported.as_ref()), expected, "{case}");
         }
         assert!(state.record_result(&result(SECRET, Some(NotStored::Refused))));
         let not = EffectiveConfigView::Stored(TextView::NotStored(NotStored::Refused));
-        assert_eq!(KeptEffectiveConfig::view(Some(&state), Some(&fleet_here), Some(&reported(1))), not);
+        assert_eq!(EffectiveConfigState::view(Some(&state), Some(&fleet_here), Some(&reported(1))), not);
         assert!(state.record_result(&result(SECRET, None)), "a refusal may end");
     }
 
     #[test]
     fn storage_result_may_arrive_before_the_submission_is_recorded() {
-        let (mut state, fleet) = (KeptEffectiveConfig::default(), storing_fleet());
+        let (mut state, fleet) = (EffectiveConfigState::default(), storing_fleet());
         assert!(state.accept(&fleet, &reported(1), Instant::now()));
         state.record_result(&result(SECRET, None));
         state.record_submission(&fleet, &reported(1), waits(), Instant::now());
         let stored = EffectiveConfigView::Stored(TextView::Stored { secret: SECRET.into() });
-        assert_eq!(KeptEffectiveConfig::view(Some(&state), Some(&fleet), Some(&reported(1))), stored);
+        assert_eq!(EffectiveConfigState::view(Some(&state), Some(&fleet), Some(&reported(1))), stored);
     }
 
     #[test]
@@ -273,10 +273,10 @@ mod tests {
             (SubmitResult::Not(NotStored::Refused), true),
             (SubmitResult::QueueFull, true),
         ] {
-            let mut state = KeptEffectiveConfig::default();
+            let mut state = EffectiveConfigState::default();
             state.record_submission(&storing_fleet(), &reported(1), result.clone(), now);
             assert_eq!(state.accept(&storing_fleet(), &reported(1), now), expected, "{result:?}");
-            let mut state = KeptEffectiveConfig::default();
+            let mut state = EffectiveConfigState::default();
             state.record_submission(&storing_fleet(), &reported(1), result, now);
             assert!(state.accept(&storing_fleet(), &reported(2), now), "another text");
         }
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn effective_config_submissions_are_rate_limited_per_agent() {
         let start = Instant::now();
-        let mut state = KeptEffectiveConfig::default();
+        let mut state = EffectiveConfigState::default();
         let mut taken = Vec::new();
         for second in 0..40_u8 {
             let now = start + Duration::from_secs(second.into());
@@ -306,16 +306,16 @@ mod tests {
         let unread = fleet("Stored", "uid", Offering::NotLoaded);
         let hash = fleet("Hash", "uid", Offering::NoRevision);
         assert_eq!([&stored, &unread, &hash].map(stores_texts), [true, false, false]);
-        let mut state = KeptEffectiveConfig::default();
+        let mut state = EffectiveConfigState::default();
         let requests = [0, 899, 900]
             .map(|seconds| state.request_text(&stored, &reported(1), start + Duration::from_secs(seconds)));
         assert_eq!(requests, [true, false, true]);
-        let mut state = KeptEffectiveConfig::default();
+        let mut state = EffectiveConfigState::default();
         state.record_submission(&stored, &reported(1), SubmitResult::Not(NotStored::TooMany), start);
         assert!(!state.request_text(&stored, &reported(1), start), "it has reported it");
         state.forget();
         assert!(state.request_text(&stored, &reported(1), start), "the store has space again");
-        let mut state = KeptEffectiveConfig::default();
+        let mut state = EffectiveConfigState::default();
         state.record_submission(&stored, &reported(1), SubmitResult::QueueFull, start);
         for (seconds, expected) in [(899, false), (900, true)] {
             let now = start + Duration::from_secs(seconds);
@@ -326,7 +326,7 @@ mod tests {
     #[test]
     fn deleted_secret_triggers_a_new_text_request() {
         let secret = |namespace: &str, name: &str| BTreeSet::from([ObjectKey::new(namespace, name)]);
-        let mut state = KeptEffectiveConfig::default();
+        let mut state = EffectiveConfigState::default();
         assert!(!state.handle_deleted_secrets(&secret("telemetry", "opamp-effective-1")));
         state.record_submission(&storing_fleet(), &reported(1), kept(), Instant::now());
         assert!(!state.handle_deleted_secrets(&secret("telemetry", "opamp-effective-2")));

@@ -72,8 +72,12 @@ impl StoreObserver for Bridge {
 }
 
 impl Bridge {
-    pub(super) fn store_text(&self, uid: InstanceUid, ReportedText { text, summary, fleet, quotable }: &ReportedText) {
-        let result = self.parts.effective_configs.put(uid, text, fleet, &quotable.iter().map(AsRef::as_ref));
+    pub(super) fn store_text(
+        &self,
+        uid: InstanceUid,
+        ReportedText { text, summary, fleet, fleets_to_redact }: &ReportedText,
+    ) {
+        let result = self.parts.effective_configs.put(uid, text, fleet, &fleets_to_redact.iter().map(AsRef::as_ref));
         let is_ours = self.sessions.inspect(uid, |state| {
             state.effective_config.get_or_insert_default().record_submission(fleet, summary, result, now().instant);
             state.status.is_ours()

@@ -296,7 +296,7 @@ pub(super) fn summarise(agent: ObservedAgent, interner: &mut Interner) -> Option
         created: metadata.creation_timestamp.map(|time| time.0),
         deleted: metadata.deletion_timestamp.map(|time| time.0),
         is_held_for_revocation: metadata.finalizers.iter().flatten().any(|finalizer| finalizer == REVOCATION_FINALIZER),
-        // A value that only a newer version knows denies the agent, because it may not admit the agent.
+        // An unknown value denies the agent, because a newer version may use it to restrict access.
         access: (!spec.access.is_null()).then(|| Access::deserialize(&spec.access).unwrap_or(Access::Denied)),
         fleet: status.fleet.map(|name| interner.intern(&name)),
         last_fleet: status.last_fleet.map(|name| interner.intern(&name)),

@@ -45,7 +45,7 @@ const CUSTOM_CAPABILITIES_LIMIT: usize = 16;
 
 /// Values that the writer adds to a view.
 #[derive(Clone, Copy, Debug)]
-pub struct Stamp<'a> {
+pub struct RenderContext<'a> {
     /// The replica that claims the status.
     pub owner: &'a HolderIdentity,
     /// The epoch of the claim.
@@ -59,7 +59,7 @@ pub struct Stamp<'a> {
 /// Returns the status of an agent. If the agent can report a part but has not reported it to this process yet, the part
 /// keeps its previous value. So a restarted operator does not clear values that the agent will soon report again.
 #[must_use]
-pub fn render(view: &AgentView, previous: &AgentStatus, stamp: Stamp<'_>) -> AgentStatus {
+pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'_>) -> AgentStatus {
     let reports = |capability| view.record.capabilities.has(capability);
     let mut record = view.record.clone();
     if record.offers[OfferKind::RemoteConfig].report.is_none() && reports(Capability::ReportsRemoteConfig) {
@@ -67,10 +67,10 @@ pub fn render(view: &AgentView, previous: &AgentStatus, stamp: Stamp<'_>) -> Age
         record.offers[OfferKind::RemoteConfig].report = from_status::remote_config(previous).map(Box::new);
     }
     AgentStatus {
-        observed_generation: stamp.generation,
+        observed_generation: context.generation,
         fleet: view.fleet().map(|fleet| fleet.name.clone()),
         last_fleet: if view.fleet().is_some() { None } else { previous.fleet_or_last() },
-        connection: Some(connection(view, stamp)),
+        connection: Some(connection(view, context)),
         revision: view.fleet().and_then(revision).or_else(|| previous.revision.clone()),
         attributes: record.description.as_ref().map(attributes).or_else(|| previous.attributes.clone()),
         capabilities: record.capabilities.names(),
@@ -79,7 +79,7 @@ pub fn render(view: &AgentView, previous: &AgentStatus, stamp: Stamp<'_>) -> Age
         remote_config: remote_config(view, &record, previous),
         effective_config: effective_config(view, &record, previous),
         connection_settings: connection_settings(view, &record, previous),
-        certificate: certificate(view, previous, stamp.now),
+        certificate: certificate(view, previous, context.now),
         available_components: available_components(&record).or_else(|| {
             previous.available_components.clone().filter(|_| reports(Capability::ReportsAvailableComponents))
         }),
@@ -87,17 +87,17 @@ pub fn render(view: &AgentView, previous: &AgentStatus, stamp: Stamp<'_>) -> Age
         // The view comes from the cache, which may be older than the status.
         reoffer: (view.reoffer_granted.max(previous.reoffer.as_ref().map(|last| last.requested_at.0)))
             .map(|requested_at| Reoffer { requested_at: Time(requested_at) }),
-        conditions: conditions(view, &record, previous, stamp),
+        conditions: conditions(view, &record, previous, context),
     }
 }
 
-fn connection(view: &AgentView, stamp: Stamp<'_>) -> ConnectionStatus {
+fn connection(view: &AgentView, context: RenderContext<'_>) -> ConnectionStatus {
     let connection = &view.connection;
     ConnectionStatus {
         transport: connection.transport,
-        replica: stamp.owner.replica.clone(),
-        incarnation: stamp.owner.incarnation.clone(),
-        epoch: stamp.epoch,
+        replica: context.owner.replica.clone(),
+        incarnation: context.owner.incarnation.clone(),
+        epoch: context.epoch,
         since: Time(connection.since),
         method: connection.identity.method().into(),
         identity: connection.identity.to_string(),
@@ -207,9 +207,14 @@ fn available_components(record: &AgentRecord) -> Option<AvailableComponentsStatu
     })
 }
 
-fn conditions(view: &AgentView, record: &AgentRecord, previous: &AgentStatus, stamp: Stamp<'_>) -> Vec<Condition> {
+fn conditions(
+    view: &AgentView,
+    record: &AgentRecord,
+    previous: &AgentStatus,
+    context: RenderContext<'_>,
+) -> Vec<Condition> {
     let desired = desired_conditions(view, record, &previous.conditions);
-    let mut conditions = merge(&previous.conditions, desired, Some(stamp.generation), stamp.now);
+    let mut conditions = merge(&previous.conditions, desired, Some(context.generation), context.now);
     // The agent may have disconnected long before this write, and the retention period starts at this time.
     if let LivenessView::Disconnected { since, .. } = view.connection.liveness {
         let connected = conditions.iter_mut().find(|condition| condition.type_ == ConditionType::Connected.as_str());

@@ -28,8 +28,8 @@ fn owner() -> HolderIdentity {
     HolderIdentity::new("opamp-operator-0", "a1b2c3d4e5")
 }
 
-fn at(now: Timestamp, owner: &HolderIdentity) -> Stamp<'_> {
-    Stamp { owner, epoch: 3, generation: 1, now }
+fn at(now: Timestamp, owner: &HolderIdentity) -> RenderContext<'_> {
+    RenderContext { owner, epoch: 3, generation: 1, now }
 }
 
 fn rendered(view: &AgentView, previous: &AgentStatus) -> AgentStatus {

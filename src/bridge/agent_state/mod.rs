@@ -23,7 +23,7 @@ use super::{
     connection_settings::AgentSettings,
     deadlines::advance_timer,
     disconnect::AgentAccessDenial,
-    effective_config::KeptEffectiveConfig,
+    effective_config::EffectiveConfigState,
     pending_approvals::ApprovalWait,
     status_owner::{RemoteSession, StatusOwner, StatusOwnership},
 };
@@ -50,7 +50,7 @@ pub struct AgentState {
     /// The agent has polled only once, and its client has many sessions. It gets no object until it polls again.
     pub awaits_second_poll: bool,
     /// `None` unless the fleet stores effective configurations.
-    pub effective_config: Option<Box<KeptEffectiveConfig>>,
+    pub effective_config: Option<Box<EffectiveConfigState>>,
     /// Until when heartbeats take the fast path, because they need only an acknowledgement. Each decision resets it.
     pub fast_path_until: Option<Instant>,
     pub assignment: AgentAssignment,
@@ -201,7 +201,7 @@ impl AgentState {
     pub fn offer(&self) -> Offer {
         let certificate_requests = self.certificate_requests;
         if self.acceptance() != Acceptance::Admitted || self.suspended_until.is_some() {
-            // The agent can request a certificate all the same. The request waits, too (CSR-04).
+            // The agent can still request a certificate. The request waits, too (CSR-04).
             return Offer { certificate_requests, ..Offer::default() };
         }
         let connection_settings = self.connection_settings.as_ref().and_then(|settings| settings.offer());

@@ -18,7 +18,7 @@ use crate::{
     authentication::principal::Proof,
     bridge::{
         assignment::DesiredConnectionSettings, client::AgentClient, connection_settings::AgentSettings,
-        effective_config::KeptEffectiveConfig, pending_approvals::ApprovalWait,
+        effective_config::EffectiveConfigState, pending_approvals::ApprovalWait,
     },
 };
 
@@ -50,7 +50,7 @@ impl AgentState {
             assumed_connection_settings: self.session.delivered(OfferKind::ConnectionSettings),
             issued_certificate: settings.map_or(IssuedCertificateView::NotIssued, |settings| settings.issued.clone()),
             connection: connection_view(client, presence),
-            effective_config: KeptEffectiveConfig::view(self.effective_config.as_deref(), fleet, reported),
+            effective_config: EffectiveConfigState::view(self.effective_config.as_deref(), fleet, reported),
             reoffer_granted: reoffer.and_then(whole_seconds),
         })
     }
@@ -72,16 +72,16 @@ impl AgentState {
     /// agent has an object but has not sent its description to this process, the assignment is a placeholder until the
     /// writer has read the object. The attributes in the object then determine the assignment.
     fn assignment_to_show(&self) -> Option<(AssignmentView, Option<&str>)> {
-        let home = self.claimed_namespace();
-        let is_unread = home.is_some() && !self.is_status_read && self.session.record().description.is_none();
+        let claimed_in = self.claimed_namespace();
+        let is_unread = claimed_in.is_some() && !self.is_status_read && self.session.record().description.is_none();
         let placeholder = is_unread.then_some((AssignmentView::Unmatched(UnmatchedCause::DescriptionMissing), None));
-        let (shown, fleet) = self.assignment.shown().or(placeholder)?;
+        let (in_status, fleet) = self.assignment.in_status().or(placeholder)?;
         Some(match self.acceptance() {
             _ if matches!(self.approval, ApprovalWait::LimitReached) => {
-                (AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects), Some(home?))
+                (AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects), Some(claimed_in?))
             }
-            Acceptance::Admitted => (shown, fleet.or(home)),
-            Acceptance::Pending => (without_offer(shown), fleet.or(home)),
+            Acceptance::Admitted => (in_status, fleet.or(claimed_in)),
+            Acceptance::Pending => (without_offer(in_status), fleet.or(claimed_in)),
             // The object stays in its namespace.
             Acceptance::Denied | Acceptance::Revoked => {
                 let denied_in = self.object.as_ref().map(|object| &*object.namespace);
@@ -92,12 +92,12 @@ impl AgentState {
 }
 
 /// Returns the view of an agent to which its fleet does not offer anything yet.
-fn without_offer(shown: AssignmentView) -> AssignmentView {
-    match shown {
+fn without_offer(in_status: AssignmentView) -> AssignmentView {
+    match in_status {
         AssignmentView::Matched(fleet) => {
             AssignmentView::Matched(FleetView { offer: FleetOfferView::NoRevision, ..fleet })
         }
-        AssignmentView::Unmatched(_) => shown,
+        AssignmentView::Unmatched(_) => in_status,
     }
 }
 

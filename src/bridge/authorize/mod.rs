@@ -110,7 +110,7 @@ impl AuthorizationRequest<'_> {
             return Err(UidConflict::IssuedTo(owner));
         }
         let holder = InstanceUidHolder::of(self);
-        if is_own && holder.as_ref().is_none_or(|holder| holder.can_hold(identity, self.own_namespace)) {
+        if is_own && holder.as_ref().is_none_or(|holder| holder.accepts_certificate(identity, self.own_namespace)) {
             return Ok(());
         }
         let is_holder = holder.as_ref().is_some_and(|holder| holder.identity.as_ref() == Some(identity));
@@ -224,7 +224,7 @@ impl InstanceUidHolder {
 
     /// Returns whether this certificate may have been issued to the agent in its current namespace. A certificate from
     /// another namespace is not accepted, because the users there must not control this agent.
-    fn can_hold(&self, certificate: &Identity, own_namespace: &str) -> bool {
+    fn accepts_certificate(&self, certificate: &Identity, own_namespace: &str) -> bool {
         let Identity::Certificate { namespace, .. } = certificate else { return false };
         // A ServiceAccount can join fleets in other namespaces.
         let is_bound = |identity: &&Identity| !matches!(identity, Identity::ServiceAccount { .. });

@@ -97,10 +97,9 @@ async fn previous_revision_is_dropped_after_the_new_one_is_applied() {
     let (socket, mut agent) = (replica.open(), Agent::new());
     agent.join(&socket);
     let previous_states = |replica: &Replica| {
-        replica
-            .bridge
-            .sessions
-            .inspect(agent.uid, |state| state.assignment.quotable(&replica.bridge.parts.fleet_cache.load()).len())
+        replica.bridge.sessions.inspect(agent.uid, |state| {
+            state.assignment.fleets_to_redact(&replica.bridge.parts.fleet_cache.load()).len()
+        })
     };
     assert_eq!(previous_states(&replica), Some(1));
     let mut agent = agent.clone();

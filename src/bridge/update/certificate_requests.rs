@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// A request with a valid signature and, unless too many requests wait, the permit to store it. Or why it is invalid.
+/// A verified request and the permit to store it, or an error text. The permit is `None` if too many requests wait.
 pub type ParsedRequest = Result<(CertificateRequest, Option<OwnedSemaphorePermit>), String>;
 
 impl AgentUpdate<'_> {

@@ -22,7 +22,7 @@ use crate::{
         actions::{AgentAction, ReportedText},
         client::AgentClient,
         connections::Detachment,
-        effective_config::{KeptEffectiveConfig, stores_texts},
+        effective_config::{EffectiveConfigState, stores_texts},
         pending_approvals::ApprovalWait,
     },
     fleets::FleetEntry,
@@ -73,7 +73,7 @@ impl AgentUpdate<'_> {
 
     /// Redacts the fleets' secrets, and the private keys that the operator generated for the agent.
     fn redact(&self, message: &mut AgentToServer) {
-        let fleets = LazyCell::new(|| self.state.assignment.quotable(&self.inputs.fleets));
+        let fleets = LazyCell::new(|| self.state.assignment.fleets_to_redact(&self.inputs.fleets));
         let keys = self.inputs.certificates.iter().filter_map(|certificate| certificate.private_key.as_ref());
         let own = LazyCell::new(|| SecretRedactor::of_texts(keys.map(|key| key.expose().as_bytes())));
         for_each_text(message, |text| {
@@ -157,8 +157,8 @@ impl AgentUpdate<'_> {
     pub(super) fn submit_text(&mut self, text: EffectiveConfigText) {
         let Some((fleet, summary)) = self.wanted_text() else { return };
         if self.state.effective_config.get_or_insert_default().accept(&fleet, &summary, self.now.instant) {
-            let quotable = self.state.assignment.quotable(&self.inputs.fleets);
-            self.act(AgentAction::StoreText(ReportedText { text, summary, fleet, quotable }));
+            let fleets_to_redact = self.state.assignment.fleets_to_redact(&self.inputs.fleets);
+            self.act(AgentAction::StoreText(ReportedText { text, summary, fleet, fleets_to_redact }));
         }
     }
 
@@ -180,7 +180,7 @@ impl AgentUpdate<'_> {
     }
 
     /// Changes the state of the agent's text. If `change` returns true, updates the status and requests a missing text.
-    pub fn update_text(&mut self, change: impl FnOnce(&mut KeptEffectiveConfig) -> bool) {
+    pub fn update_text(&mut self, change: impl FnOnce(&mut EffectiveConfigState) -> bool) {
         if self.state.effective_config.as_deref_mut().is_some_and(change) {
             self.write(Urgency::Other);
             self.needs_push = true;

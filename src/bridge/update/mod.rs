@@ -48,7 +48,7 @@ pub struct AgentUpdate<'a> {
     sender: Option<&'a AgentClient>,
     uid: InstanceUid,
     now: Now,
-    /// The last channel of the agent that the state accounts for, and since when the agent has used it.
+    /// The agent's channel and its start time. [`Self::record_client`] compares them to detect a new connection.
     period: Option<(Channel, Timestamp)>,
     urgency: Option<Urgency>,
     /// Whether the session may have something new to send.

@@ -48,8 +48,8 @@ impl AgentUpdate<'_> {
             attributes: state.session.record().description.as_ref(),
             namespace: state.object.as_deref().map(|object| &*object.namespace),
         };
-        let seen = state.object.as_deref().and_then(|object| object.revision.as_ref());
-        let update = state.assignment.refresh(&inputs.fleets, &input, seen, self.now.instant);
+        let last_offered = state.object.as_deref().and_then(|object| object.revision.as_ref());
+        let update = state.assignment.refresh(&inputs.fleets, &input, last_offered, self.now.instant);
         let next = state.fleet().map_or(Acceptance::Admitted, |fleet| acceptance(fleet, &inputs.objects));
         let previous = mem::replace(&mut state.fleet_acceptance, next);
         self.write((previous != next).then_some(Urgency::Configuration));
@@ -91,7 +91,7 @@ impl AgentUpdate<'_> {
         }
     }
 
-    /// Requests a slot for an agent that waits for approval until its object shows this, and releases the slot then.
+    /// Requests a slot for an agent that needs approval. Releases it once the agent's object is pending.
     fn request_approval_slot(&mut self) {
         let state = &mut *self.state;
         let pending_in = state.object.as_ref().filter(|object| object.is_pending()).map(|object| &*object.namespace);

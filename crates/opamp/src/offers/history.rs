@@ -108,7 +108,7 @@ struct SentOffer {
 
 impl OfferHistory {
     /// Returns whether the next message must contain the offer, and records it as sent. Returns an error if the agent
-    /// keeps what it has instead.
+    /// appears to refuse the offer.
     pub(crate) fn take_due(
         &mut self,
         target: &OfferTarget<'_>,
