@@ -64,7 +64,7 @@ pub fn check(
 pub fn should_renew_before_rotation(secret: Option<&Secret>, authority: &CertificateAuthority, now: Timestamp) -> bool {
     let Some((fields, issuer)) = secret.and_then(read) else { return false };
     let age = saturating_duration(fields.not_before, now);
-    issuer == authority.fields().key && age > SERVER_LIFETIME / 30
+    issuer == authority.fields().key && authority.fields().is_valid_at(now) && age > SERVER_LIFETIME / 30
 }
 
 /// Returns the certificate in the Secret and the key of its CA, if the certificate matches the private key.
@@ -167,5 +167,12 @@ mod tests {
             assert_eq!(should_renew_before_rotation(Some(&secret), authority, at(seconds)), expected, "{case}");
         }
         assert!(!should_renew_before_rotation(None, &own, at(0)));
+    }
+
+    #[test]
+    fn expired_ca_is_rotated_without_renewing_the_server_certificate() {
+        let authority = authority();
+        let secret = made(&authority, &server_names(&[], "opamp-system"), 0);
+        assert!(!should_renew_before_rotation(Some(&secret), &authority, authority.fields().not_after));
     }
 }
