@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod,
+    KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
 };
 use rustls_pki_types::CertificateDer;
-use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
+use x509_parser::{certificate::X509Certificate, extensions::ParsedExtension, prelude::FromDer as _};
 
 use super::{
     agent_name::AgentName,
@@ -38,6 +38,9 @@ pub enum AuthorityError {
     /// The first certificate in `tls.crt` is not a CA certificate.
     #[error("tls.crt: the first certificate is not a CA certificate (it needs CA:TRUE and the key usage keyCertSign)")]
     NotAuthority,
+    /// The CA may not sign revocation lists.
+    #[error("tls.crt: the first certificate needs the key usage cRLSign, so that the operator can revoke certificates")]
+    NotCrlSigner,
     /// `tls.key` is not a supported private key.
     #[error("tls.key: not a supported private key in PEM (ECDSA, RSA or Ed25519)")]
     Key,
@@ -129,6 +132,9 @@ impl CertificateAuthority {
             return Err(AuthorityError::KeyMismatch);
         }
         let issuer = Issuer::from_ca_cert_der(own, pair).map_err(|_| AuthorityError::Subject)?;
+        if !issuer.key_usages().is_empty() && !issuer.key_usages().contains(&KeyUsagePurpose::CrlSign) {
+            return Err(AuthorityError::NotCrlSigner);
+        }
         let authority = Self { certificates, fields, issuer };
         authority.check_subject()?;
         Ok(authority)
@@ -157,6 +163,17 @@ impl CertificateAuthority {
     /// Returns the CA's own certificate and those above it in PEM.
     pub fn chain(&self) -> String {
         write_certificates(&self.certificates)
+    }
+
+    /// Returns how a CRL must refer to the key of this CA. OpenSSL ignores a CRL with another key identifier.
+    pub(crate) fn key_identifier(&self) -> KeyIdMethod {
+        let parsed = X509Certificate::from_der(self.certificate());
+        for extension in parsed.iter().flat_map(|(_, certificate)| certificate.extensions()) {
+            if let ParsedExtension::SubjectKeyIdentifier(identifier) = extension.parsed_extension() {
+                return KeyIdMethod::PreSpecified(identifier.0.to_vec());
+            }
+        }
+        KeyIdMethod::Sha256
     }
 
     pub(crate) fn issuer(&self) -> &Issuer<'static, KeyPair> {
@@ -243,7 +260,7 @@ pub(crate) fn common_name(name: &str) -> DistinguishedName {
 
 #[cfg(test)]
 mod tests {
-    use x509_parser::extensions::{GeneralName, ParsedExtension};
+    use x509_parser::extensions::GeneralName;
 
     use super::*;
     use crate::certificates::tests::{AGENT_LIFETIME, at, authority, intermediate, issue};
@@ -361,6 +378,19 @@ mod tests {
         ] {
             let not_after = issue(&authority, seconds).ok().map(|issued| issued.not_after);
             assert_eq!(not_after, expected.map(at), "{case}");
+        }
+    }
+
+    #[test]
+    fn rejects_ca_that_may_not_sign_revocation_lists() {
+        for (key_usages, expected) in
+            [(vec![KeyUsagePurpose::KeyCertSign], Some(AuthorityError::NotCrlSigner)), (Vec::new(), None)]
+        {
+            let (pair, mut parameters) = (KeyPair::generate().unwrap(), CertificateParams::default());
+            parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            parameters.key_usages = key_usages;
+            let certificate = parameters.self_signed(&pair).unwrap().der().clone();
+            assert_eq!(CertificateAuthority::new(vec![certificate], pair).err(), expected);
         }
     }
 }

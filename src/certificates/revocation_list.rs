@@ -8,7 +8,7 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use jiff::Timestamp;
 use opamp::InstanceUid;
-use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevocationReason, RevokedCertParams, SerialNumber};
+use rcgen::{CertificateRevocationListParams, RevocationReason, RevokedCertParams, SerialNumber};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -154,7 +154,7 @@ impl Revocations {
             crl_number: SerialNumber::from(number),
             issuing_distribution_point: None,
             revoked_certs: self.entries.values().map(revoked).collect::<Result<_, rcgen::Error>>()?,
-            key_identifier_method: KeyIdMethod::Sha256,
+            key_identifier_method: ca.key_identifier(),
         };
         Ok(list.signed_by(ca.issuer())?.pem()?)
     }
@@ -162,7 +162,7 @@ impl Revocations {
 
 #[cfg(test)]
 mod tests {
-    use x509_parser::{prelude::FromDer as _, revocation_list::CertificateRevocationList};
+    use x509_parser::{extensions::ParsedExtension, prelude::FromDer as _, revocation_list::CertificateRevocationList};
 
     use super::*;
     use crate::certificates::tests::{at, authority, intermediate, uid};
@@ -253,5 +253,17 @@ mod tests {
             let expected: Vec<_> = list.entries.keys().map(|(_, serial)| Some(serial.clone())).collect();
             assert_eq!(listed, expected, "{case}");
         }
+    }
+
+    #[test]
+    fn crl_repeats_the_key_identifier_of_a_provided_ca() {
+        let pem = list(&[10]).sign(&intermediate(at(0)).0, 1, at(0)).unwrap();
+        let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
+        let (_, read) = CertificateRevocationList::from_der(&block.contents).unwrap();
+        let identifier = read.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::AuthorityKeyIdentifier(authority) => authority.key_identifier.as_ref(),
+            _ => None,
+        });
+        assert_eq!(identifier.unwrap().0, [7; 20]);
     }
 }

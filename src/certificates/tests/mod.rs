@@ -58,6 +58,7 @@ pub(crate) fn intermediate(now: Timestamp) -> (CertificateAuthority, Certificate
     let issuer = Issuer::from_params(&parameters, root_key);
     let mut below = parameters.clone();
     below.distinguished_name = common_name("Corporate OpAMP");
+    below.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(vec![7; 20]);
     let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
     let certificate = below.signed_by(&pair, &issuer).unwrap().der().clone();
     let key = PrivateKey::from_pem(pair.serialize_pem());

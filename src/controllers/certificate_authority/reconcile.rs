@@ -155,7 +155,10 @@ impl CaReconciler<'_> {
         found: Option<ConfigMap>,
         ca: &SigningCa,
     ) -> Result<(), CaReconcileError> {
-        let stored = found.as_ref().and_then(|it| PublishedRevocations::read(it).ok());
+        let stored = found.as_ref().map(PublishedRevocations::read).transpose().unwrap_or_else(|error| {
+            tracing::error!(%error, "replacing the invalid ConfigMap {REVOCATIONS_NAME}; revocations may be lost");
+            None
+        });
         let (stored, now) = (stored.or_else(|| self.context.trust.snapshot().revocations().cloned()), Timestamp::now());
         let missing = |list: &_| RevocationPlanner { list, ca, now }.all_missing_entries(self.context);
         let list = plan_revocation_list(stored, missing, &ca.authority, now)?;
