@@ -261,10 +261,14 @@ impl Authenticator {
         error: ClientCertificateError,
         now: Timestamp,
     ) -> Result<Arc<Principal>, ClientCertificateError> {
-        if error != ClientCertificateError::Untrusted {
+        // The usage is checked before the issuer, and only the operator's certificates need an extended key usage.
+        if !matches!(error, ClientCertificateError::Untrusted | ClientCertificateError::Usage) {
             return Err(error);
         }
-        self.credentials.load().authorities.identify(chain, &self.trust.snapshot(), now).map(Arc::new)
+        match self.credentials.load().authorities.identify(chain, &self.trust.snapshot(), now) {
+            Err(ClientCertificateError::Untrusted) => Err(error),
+            result => result.map(Arc::new),
+        }
     }
 
     async fn identify_by_authorization(

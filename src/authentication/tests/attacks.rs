@@ -417,3 +417,11 @@ async fn audit_log_contains_certificates_rejected_during_tls_handshake() {
         assert_eq!(lines.take_audit_fields(&fields), Vec::from_iter(line), "{case}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_certificates_of_client_cas_may_omit_the_extended_key_usage() {
+    let (bench, own, corporate) = two_tenants().await;
+    let without_usage = |ca: &Ca| client().with(&[ca.agent(|it| it.extended_key_usages.clear())]);
+    assert!(bench.authenticate(&without_usage(&corporate)).await.starts_with("ca:telemetry/edge/"));
+    assert_eq!(bench.authenticate(&without_usage(&own)).await, "401");
+}
