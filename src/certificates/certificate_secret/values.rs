@@ -7,11 +7,13 @@ use kube::ResourceExt as _;
 use opamp::InstanceUid;
 use rustls_pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
+use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
 use super::{
     super::{
         agent_name::AgentName,
         csr::MAX_REQUEST,
+        csr_policy::check_certificate,
         key::{KeyId, PrivateKey},
         pem::{read_certificates, write_certificates},
         secret_value,
@@ -82,11 +84,14 @@ impl<'a> CertificateSecretValues<'a> {
         Ok(Some(IssuedCertificateBundle { chain, ca, signer, certificate, previous }))
     }
 
-    /// Returns whether the certificate names another agent or another namespace than those of the Secret.
-    fn names_another_agent(&self, fields: &CertificateFields) -> bool {
-        let namespace = self.secret.metadata.namespace.as_deref();
-        let mut names = fields.uris.iter().filter_map(|uri| AgentName::parse(uri));
-        names.any(|name| name.uid != self.agent || Some(name.namespace.as_str()) != namespace)
+    /// Returns whether the certificate contains more than the name of this agent. The operator never stores such a
+    /// certificate. A user could have copied it from a client of another tenant, to move that client into this fleet.
+    fn has_other_names(&self, certificate: &CertificateDer<'_>, fields: &CertificateFields) -> bool {
+        // The agent may have changed its fleet since the certificate was issued.
+        let named = fields.uris.iter().find_map(|uri| AgentName::parse(uri));
+        let (cluster, fleet) = named.map(|name| (name.cluster, name.fleet)).unwrap_or_default();
+        let own = AgentName { cluster, namespace: self.secret.namespace().unwrap_or_default(), fleet, uid: self.agent };
+        !X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| check_certificate(&parsed, &own).is_ok())
     }
 
     fn certificates(&self, key: &'static str) -> Result<Vec<CertificateDer<'static>>, StoredError> {
@@ -107,7 +112,7 @@ impl<'a> CertificateSecretValues<'a> {
         let fields = CertificateFields::read(certificate).map_err(|_| wrong)?;
         if fields.role != CertificateRole::EndEntity
             || !self.matches_name(&fields.key)
-            || self.names_another_agent(&fields)
+            || self.has_other_names(certificate, &fields)
         {
             return Err(wrong);
         }

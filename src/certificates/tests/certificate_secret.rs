@@ -212,6 +212,7 @@ fn forged_certificate_with_a_copied_serial_has_another_issuer_key() {
     let (authority, pair) = (authority(), KeyPair::generate().unwrap());
     let victim = issue(&authority, &PublicKey::of(&pair).unwrap(), 0);
     let mut forged = CertificateParams::default();
+    forged.distinguished_name = rcgen::DistinguishedName::new();
     forged.serial_number = Some(victim.serial.as_bytes().to_vec().into());
     (forged.not_before, forged.not_after) = (time::OffsetDateTime::UNIX_EPOCH, time::OffsetDateTime::now_utc());
     let chain = forged.self_signed(&pair).unwrap().pem();
@@ -225,4 +226,20 @@ fn forged_certificate_with_a_copied_serial_has_another_issuer_key() {
     let genuine = holder(1).issued_secret(&key, &key.id().unwrap(), &victim);
     let genuine = AgentCertificate::read(&genuine).unwrap();
     assert!(genuine.certificates().all(|held| held.issuer == authority.fields().key));
+}
+
+#[test]
+fn rejects_secret_with_a_copied_certificate_of_a_client_ca() {
+    let (key, mut parameters) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    let csr = CertificateRequest::make(&super::name(1), &key).unwrap();
+    for (subject, expected) in
+        [(uid(1).to_string(), None), ("teller.bank.example".into(), Some(StoredError::Certificate("tls.crt")))]
+    {
+        parameters.distinguished_name = crate::certificates::ca::common_name(&subject);
+        let certificate = parameters.signed_by(&key, authority().issuer()).unwrap().pem();
+        let mut secret = holder(1).request_secret(&csr);
+        secret.annotations_mut().insert("opamp.dev/issuer".into(), "CertManager".into());
+        secret.data.as_mut().unwrap().insert("tls.crt".into(), ByteString(certificate.into()));
+        assert_eq!(AgentCertificate::read(&secret).err(), expected, "{subject}");
+    }
 }

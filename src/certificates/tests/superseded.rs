@@ -57,6 +57,7 @@ fn secret_in_another_namespace_does_not_supersede_a_certificate() {
     let (authority, pair) = (authority(), KeyPair::generate().unwrap());
     let ((own, _), trust) = (issued(&authority, 0, 600), trusting(&authority));
     let mut longest = CertificateParams::default();
+    longest.distinguished_name = rcgen::DistinguishedName::new();
     (longest.not_before, longest.not_after) = (rcgen::date_time_ymd(2098, 1, 1), rcgen::date_time_ymd(2099, 1, 1));
     let chain = longest.self_signed(&pair).unwrap().pem();
     let key = PrivateKey::from_pem(pair.serialize_pem());
@@ -77,6 +78,7 @@ fn secret_in_another_namespace_does_not_supersede_a_certificate() {
 fn copied_external_certificate_keeps_the_identity_of_the_original_secret() {
     let (others, pair, trust) = (authority(), KeyPair::generate().unwrap(), trusting(&authority()));
     let mut nameless = CertificateParams::default();
+    nameless.distinguished_name = rcgen::DistinguishedName::new();
     (nameless.not_before, nameless.not_after) =
         (to_offset_date_time(at(0)).unwrap(), to_offset_date_time(at(600)).unwrap());
     let chain = nameless.signed_by(&pair, others.issuer()).unwrap().pem();

@@ -24,6 +24,7 @@ use crate::{
 /// Returns a certificate without a name that an external issuer has signed for this request.
 fn signed(request: &CertificateRequest, by: &CertificateAuthority, until: i64) -> CertificateDer<'static> {
     let mut parameters = CertificateParams::default();
+    parameters.distinguished_name = rcgen::DistinguishedName::new();
     (parameters.not_before, parameters.not_after) =
         (to_offset_date_time(at(0)).unwrap(), to_offset_date_time(at(until)).unwrap());
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
