@@ -328,6 +328,7 @@ pub(super) mod tests {
 
     #[test]
     fn token_review_must_return_a_service_account_and_a_valid_audience() {
+        use AuthenticationError::{NotServiceAccount, ReviewRefused, WrongAudience};
         let (account, audiences) = ("system:serviceaccount:shop:collector", ["opamp.dev/telemetry"]);
         let claims = Claims {
             account: Identity::Anonymous,
@@ -340,31 +341,23 @@ pub(super) mod tests {
                 json!({"authenticated": true, "user": {"username": account}, "audiences": audiences}),
                 Ok("serviceaccount:shop/collector"),
             ),
-            (
-                "not authenticated",
-                json!({"user": {"username": account}, "audiences": audiences}),
-                Err(AuthenticationError::ReviewRefused),
-            ),
-            ("error", json!({"error": "canary"}), Err(AuthenticationError::ReviewRefused)),
-            (
-                "no user",
-                json!({"authenticated": true, "audiences": audiences}),
-                Err(AuthenticationError::NotServiceAccount),
-            ),
+            ("not authenticated", json!({"user": {"username": account}, "audiences": audiences}), Err(ReviewRefused)),
+            ("error", json!({"error": "canary"}), Err(ReviewRefused)),
+            ("no user", json!({"authenticated": true, "audiences": audiences}), Err(NotServiceAccount)),
             (
                 "a user",
                 json!({"authenticated": true, "user": {"username": "admin"}, "audiences": audiences}),
-                Err(AuthenticationError::NotServiceAccount),
+                Err(NotServiceAccount),
             ),
             (
                 "a server without audiences",
                 json!({"authenticated": true, "user": {"username": account}}),
-                Err(AuthenticationError::WrongAudience),
+                Err(WrongAudience),
             ),
             (
                 "another audience",
                 json!({"authenticated": true, "user": {"username": account}, "audiences": ["vault"]}),
-                Err(AuthenticationError::WrongAudience),
+                Err(WrongAudience),
             ),
         ] {
             let result = evaluate(&serde_json::from_value(status).unwrap(), &claims);

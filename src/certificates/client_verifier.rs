@@ -292,6 +292,17 @@ mod tests {
                 forged(&authority, |it| it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)),
                 ClientCertificateError::Usage,
             ),
+        ] {
+            assert_eq!(trusted.identify(&certificate, "c", at(0)).unwrap_err(), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn rejects_client_certificates_that_do_not_name_one_agent_of_this_cluster() {
+        let authority = authority();
+        let uri = |text: &str| vec![SanType::URI(text.to_owned().try_into().unwrap())];
+        let own = name(1).to_string();
+        for (case, certificate, expected) in [
             ("no name", forged(&authority, |it| it.subject_alt_names.clear()), ClientCertificateError::AgentName),
             (
                 "two names",
@@ -309,7 +320,7 @@ mod tests {
                 ClientCertificateError::WrongCluster,
             ),
         ] {
-            assert_eq!(trusted.identify(&certificate, "c", at(0)).unwrap_err(), expected, "{case}");
+            assert_eq!(anchors(&[&authority]).identify(&certificate, "c", at(0)).unwrap_err(), expected, "{case}");
         }
     }
 }

@@ -178,11 +178,15 @@ mod tests {
         parameters
     }
 
+    type PolicyCase = (&'static str, CertificateParams, Result<(), CsrPolicyViolation>);
+
     /// Returns the test cases for agent 1 in the fleet `edge`.
-    fn cases() -> Vec<(&'static str, CertificateParams, Result<(), CsrPolicyViolation>)> {
-        use CsrPolicyViolation::{AlternativeName, Authority, Subject, Usage};
-        use ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
-        use KeyUsagePurpose::{DigitalSignature, KeyCertSign, KeyEncipherment};
+    fn cases() -> Vec<PolicyCase> {
+        [name_cases(), usage_cases()].concat()
+    }
+
+    fn name_cases() -> Vec<PolicyCase> {
+        use CsrPolicyViolation::{AlternativeName, Subject};
         let (own, other) = (uid(1).to_string(), uid(2).to_string());
         let of = |change: fn(&mut AgentName)| {
             let mut changed = name(1);
@@ -220,6 +224,14 @@ mod tests {
                 alternative([uri(name(1).to_string()), SanType::DnsName("api.corp".try_into().unwrap())]),
                 Err(AlternativeName),
             ),
+        ]
+    }
+
+    fn usage_cases() -> Vec<PolicyCase> {
+        use CsrPolicyViolation::{Authority, Usage};
+        use ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
+        use KeyUsagePurpose::{DigitalSignature, KeyCertSign, KeyEncipherment};
+        vec![
             ("a CA", certifying(IsCa::Ca(BasicConstraints::Unconstrained)), Err(Authority)),
             ("no CA, and it says so", certifying(IsCa::ExplicitNoCa), Ok(())),
             ("a client's usages", usages(&[DigitalSignature], &[ClientAuth]), Ok(())),

@@ -28,23 +28,7 @@ async fn two_tenants() -> (TestAuthenticator, Ca, Ca) {
         &json!({FLEET_LABEL: "branch"}),
         &json!({"username": "teller", "password": "letter-of-the-bank"}),
     );
-    let secrets = vec![
-        token_secret("telemetry", "edge", Some("edge"), &json!({"token": format!("{TOKEN}\n")})),
-        token_secret("telemetry", "next", Some("edge"), &json!({"token": "next-token-of-edge"})),
-        token_secret("telemetry", "all", None, &json!({"token": "token-of-telemetry"})),
-        token_secret(
-            "telemetry",
-            "old",
-            None,
-            &json!({"token": "token-that-expired", "expiresAt": "2020-01-01T00:00:00Z"}),
-        ),
-        token_secret("telemetry", "odd", None, &json!({"token": "token-that-is-odd!", "expiresAt": "soon"})),
-        token_secret("telemetry", "short", None, &json!({"token": "short"})),
-        token_secret("telemetry", "lost", Some("gone"), &json!({"token": "token-of-no-fleet"})),
-        token_secret("telemetry", "both", None, &json!({"token": "token-of-two-tenants"})),
-        token_secret("bank", "both", None, &json!({"token": "token-of-two-tenants"})),
-        token_secret("bank", "branch", None, &json!({"token": "token-of-the-bank"})),
-        secret("telemetry", "opaque", "Opaque", &json!({}), &json!({"token": "token-of-another-type"})),
+    let others = vec![
         secret(
             "telemetry",
             "gate",
@@ -66,9 +50,30 @@ async fn two_tenants() -> (TestAuthenticator, Ca, Ca) {
     let bank = json!({"methods": ["ClientCertificate", "EnrollmentToken"]});
     let fleets =
         vec![fleet("telemetry", "edge", &edge), fleet("telemetry", "core", &json!({})), fleet("bank", "branch", &bank)];
-    let bench = TestAuthenticator::new(fleets, secrets).await;
+    let bench = TestAuthenticator::new(fleets, [token_secrets(), others].concat()).await;
     bench.trust.apply(&own.published());
     (bench, own, corporate)
+}
+
+fn token_secrets() -> Vec<serde_json::Value> {
+    vec![
+        token_secret("telemetry", "edge", Some("edge"), &json!({"token": format!("{TOKEN}\n")})),
+        token_secret("telemetry", "next", Some("edge"), &json!({"token": "next-token-of-edge"})),
+        token_secret("telemetry", "all", None, &json!({"token": "token-of-telemetry"})),
+        token_secret(
+            "telemetry",
+            "old",
+            None,
+            &json!({"token": "token-that-expired", "expiresAt": "2020-01-01T00:00:00Z"}),
+        ),
+        token_secret("telemetry", "odd", None, &json!({"token": "token-that-is-odd!", "expiresAt": "soon"})),
+        token_secret("telemetry", "short", None, &json!({"token": "short"})),
+        token_secret("telemetry", "lost", Some("gone"), &json!({"token": "token-of-no-fleet"})),
+        token_secret("telemetry", "both", None, &json!({"token": "token-of-two-tenants"})),
+        token_secret("bank", "both", None, &json!({"token": "token-of-two-tenants"})),
+        token_secret("bank", "branch", None, &json!({"token": "token-of-the-bank"})),
+        secret("telemetry", "opaque", "Opaque", &json!({}), &json!({"token": "token-of-another-type"})),
+    ]
 }
 
 /// Checks the answer to each client. Each has its own address.
@@ -125,23 +130,13 @@ async fn authenticates_only_valid_enrollment_tokens_and_passwords() {
 
 #[tokio::test(start_paused = true)]
 async fn authenticates_only_client_certificates_of_trusted_cas() {
-    let (bench, own, corporate) = two_tenants().await;
-    let (foreign, below) = (Ca::new("corporate"), corporate.below("department"));
-    let member = corporate.client(|_| {});
-    let (forged, revoked) = (foreign.client(|_| {}), own.agent(|_| {}));
+    let (bench, own, _) = two_tenants().await;
+    let revoked = own.agent(|_| {});
     bench.trust.apply(&own.revoking(&revoked));
     let name = |uri_text: &str| own.agent(|it| it.subject_alt_names = vec![uri(uri_text)]);
-    let of_tenant = |certificate: &rustls_pki_types::CertificateDer<'static>| {
-        let key = crate::certificates::x509::CertificateFields::read(certificate).unwrap().key;
-        format!("ca:telemetry/edge/{key}")
-    };
     let certificate = format!("certificate:telemetry/edge/{UID}");
     let expired = own.agent(|it| it.not_after = date(-1));
-    let pretends = corporate.client(|it| it.subject_alt_names = vec![uri(&format!("opamp://c/telemetry/edge/{UID}"))]);
-    let (of_department, of_member, of_pretender) = (below.client(|_| {}), of_tenant(&member), of_tenant(&pretends));
-    let of_below = of_tenant(&of_department);
     let unstored = own.below("department");
-    let server = corporate.client(|it| it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth]);
     let cases = vec![
         ("issued", client().with(&[own.agent(|_| {})]), certificate.as_str()),
         ("beside its old token", bearer("token-that-is-gone").with(&[own.agent(|_| {})]), &certificate),
@@ -173,11 +168,29 @@ async fn authenticates_only_client_certificates_of_trusted_cas() {
         ("of the same name", client().with(&[Ca::new("opamp").agent(|_| {})]), "401"),
         ("no certificate", client().with(&[vec![0x30, 0].into()]), "401"),
         ("none", client().with(&[]), "401"),
+    ];
+    answers(&bench, cases).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn authenticates_only_valid_certificates_of_client_cas() {
+    let (bench, _, corporate) = two_tenants().await;
+    let (foreign, below) = (Ca::new("corporate"), corporate.below("department"));
+    let member = corporate.client(|_| {});
+    let of_tenant = |certificate: &rustls_pki_types::CertificateDer<'static>| {
+        let key = crate::certificates::x509::CertificateFields::read(certificate).unwrap().key;
+        format!("ca:telemetry/edge/{key}")
+    };
+    let pretends = corporate.client(|it| it.subject_alt_names = vec![uri(&format!("opamp://c/telemetry/edge/{UID}"))]);
+    let (of_department, of_member, of_pretender) = (below.client(|_| {}), of_tenant(&member), of_tenant(&pretends));
+    let of_below = of_tenant(&of_department);
+    let server = corporate.client(|it| it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth]);
+    let cases = vec![
         ("of the fleet's CA", client().with(std::slice::from_ref(&member)), of_member.as_str()),
         ("names are ignored", client().with(&[pretends]), of_pretender.as_str()),
         ("below the fleet's CA", client().with(&[of_department.clone(), below.certificate.clone()]), of_below.as_str()),
         ("without the intermediate", client().with(&[of_department]), "401"),
-        ("of a CA of the same name", client().with(&[forged]), "401"),
+        ("of a CA of the same name", client().with(&[foreign.client(|_| {})]), "401"),
         ("expired, of the fleet's CA", client().with(&[corporate.client(|it| it.not_after = date(-1))]), "401"),
         ("of a server", client().with(&[server]), "401"),
         ("beside a bad token", bearer("wrong-token-of-a-client").with(&[member]), "401"),

@@ -141,6 +141,33 @@ fn certificate_debug_output_hides_the_operator_generated_key() {
 }
 
 #[test]
+fn rejects_certificate_secrets_with_invalid_type_or_labels() {
+    let good = with_operator_key();
+    let change = |change: &dyn Fn(&mut Secret)| {
+        let mut secret = good.clone();
+        change(&mut secret);
+        secret
+    };
+    for (case, secret, expected) in [
+        ("another type", change(&|secret| secret.type_ = Some("Opaque".into())), StoredError::Type),
+        ("no agent", change(&|secret| secret.metadata.labels = None), StoredError::Label(AGENT_LABEL)),
+        (
+            "no UUID",
+            change(&|secret| drop(secret.labels_mut().insert(AGENT_LABEL.into(), "x".into()))),
+            StoredError::Label(AGENT_LABEL),
+        ),
+        ("no fleet", change(&|secret| drop(secret.labels_mut().remove(FLEET_LABEL))), StoredError::Label(FLEET_LABEL)),
+        (
+            "another agent's",
+            change(&|secret| drop(secret.labels_mut().insert(AGENT_LABEL.into(), uid(2).to_string()))),
+            StoredError::Name,
+        ),
+    ] {
+        assert_eq!(AgentCertificate::read(&secret), Err(expected), "{case}");
+    }
+}
+
+#[test]
 fn rejects_invalid_certificate_secrets() {
     let good = with_operator_key();
     let change = |change: &dyn Fn(&mut Secret)| {
@@ -157,19 +184,6 @@ fn rejects_invalid_certificate_secrets() {
     let of_foreign = |key: &str| foreign.data.as_ref().unwrap()[key].0.clone();
     let authority = authority().chain().into_bytes();
     for (case, secret, expected) in [
-        ("another type", change(&|secret| secret.type_ = Some("Opaque".into())), StoredError::Type),
-        ("no agent", change(&|secret| secret.metadata.labels = None), StoredError::Label(AGENT_LABEL)),
-        (
-            "no UUID",
-            change(&|secret| drop(secret.labels_mut().insert(AGENT_LABEL.into(), "x".into()))),
-            StoredError::Label(AGENT_LABEL),
-        ),
-        ("no fleet", change(&|secret| drop(secret.labels_mut().remove(FLEET_LABEL))), StoredError::Label(FLEET_LABEL)),
-        (
-            "another agent's",
-            change(&|secret| drop(secret.labels_mut().insert(AGENT_LABEL.into(), uid(2).to_string()))),
-            StoredError::Name,
-        ),
         ("no data", change(&|secret| secret.data = None), StoredError::Empty),
         ("another key", value("tls.key", of_foreign("tls.key")), StoredError::Key),
         ("no key", value("tls.key", b"canary".to_vec()), StoredError::Key),

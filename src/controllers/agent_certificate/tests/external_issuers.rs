@@ -315,14 +315,7 @@ async fn cert_manager_errors_are_reported_but_normal_waiting_is_not() {
         ("denied", json!({"type": "Denied", "status": "True", "message": "no"}), Err("was denied: no")),
         ("invalid", json!({"type": "InvalidRequest", "status": "True", "message": "so"}), Err("is invalid: so")),
     ] {
-        let server = ApiServer::new();
-        server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
-        let mut resources = two_agents();
-        resources.members.retain(|_, member| member.agent == uid(1));
-        let bench = Bench::start(&server, &resources);
-        bench.until("the request exists", |_| server.list(REQUESTS).len() == 1).await;
-        let status = json!({"conditions": [condition]});
-        change(&server, REQUESTS, &server.list(REQUESTS)[0], &status);
+        let bench = start_with_request_condition(&condition).await;
         let refused =
             |bench: &Bench| bench.certificates.of_agent(&uid(1))[0].refusal.clone().map(|refused| refused.reason);
         let waits = |bench: &Bench| bench.findings.borrow().fleets.values().next().cloned();
@@ -337,4 +330,17 @@ async fn cert_manager_errors_are_reported_but_normal_waiting_is_not() {
             Err(why) => assert!(refused(&bench).unwrap().ends_with(why), "{case}"),
         }
     }
+}
+
+/// Starts the controllers with one request, to which cert-manager adds this condition.
+async fn start_with_request_condition(condition: &serde_json::Value) -> Bench {
+    let server = ApiServer::new();
+    server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
+    let mut resources = two_agents();
+    resources.members.retain(|_, member| member.agent == uid(1));
+    let bench = Bench::start(&server, &resources);
+    bench.until("the request exists", |_| server.list(REQUESTS).len() == 1).await;
+    let status = json!({"conditions": [condition]});
+    change(&server, REQUESTS, &server.list(REQUESTS)[0], &status);
+    bench
 }
