@@ -26,7 +26,7 @@ impl AgentName {
     /// Parses the URI. Returns `None` unless the URI is written exactly as [`fmt::Display`] writes it.
     pub fn parse(uri: &str) -> Option<Self> {
         let mut parts = uri.strip_prefix(SCHEME)?.split('/');
-        let mut part = || parts.next().filter(|part| is_plain(part)).map(str::to_owned);
+        let mut part = || parts.next().filter(|part| is_name_segment(part)).map(str::to_owned);
         let (cluster, namespace, fleet) = (part()?, part()?, part()?);
         let uid = InstanceUid::from_name(&part()?)?;
         let name = Self { cluster, namespace, fleet, uid };
@@ -46,7 +46,7 @@ impl fmt::Display for AgentName {
 }
 
 /// Returns whether the text can be the name of a cluster, namespace or fleet: 1 to 253 letters, digits, `-` and `.`.
-pub fn is_plain(part: &str) -> bool {
+pub fn is_name_segment(part: &str) -> bool {
     !part.is_empty()
         && part.len() <= 253
         && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))

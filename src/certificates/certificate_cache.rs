@@ -16,8 +16,8 @@ use tokio::sync::{broadcast, watch};
 
 use super::{
     certificate_secret::{
-        AGENT_CERTIFICATE_TYPE, AgentCertificate, CertificateHolder, HeldCertificate, IssuedCertificateBundle, Signer,
-        best_certificate,
+        AGENT_CERTIFICATE_TYPE, AgentCertificate, CertificateHolder, IssuedCertificateBundle, Signer,
+        StoredCertificate, best_certificate,
     },
     client_verifier::{ClientCertificateError, VerifiedClientCertificate},
     key::KeyId,
@@ -149,8 +149,8 @@ impl CertificateCache {
             Err(refusal) => refusal,
         };
         let is_external = |it: &AgentCertificate| it.issued.as_ref().is_some_and(|it| it.signer == Signer::External);
-        let (found, held) = self.find_holder(certificate).filter(|(found, _)| is_external(found)).ok_or(refusal)?;
-        let HeldCertificate { issuer, serial, not_before, not_after, .. } = held;
+        let (found, stored) = self.find_holder(certificate).filter(|(found, _)| is_external(found)).ok_or(refusal)?;
+        let StoredCertificate { issuer, serial, not_before, not_after, .. } = stored;
         if trust.is_revoked(&issuer, &serial) {
             return Err(ClientCertificateError::Revoked);
         }
@@ -173,7 +173,7 @@ impl CertificateCache {
     pub fn is_still_valid(&self, trust: &TrustSnapshot, identity: &Identity, issuer: KeyId, serial: &[u8]) -> bool {
         let Identity::Certificate { namespace, uid, .. } = identity else { return true };
         let Some(serial) = Serial::from_der(serial) else { return false };
-        let is_it = |held: &HeldCertificate| held.issuer == issuer && held.serial == serial;
+        let is_it = |stored: &StoredCertificate| stored.issuer == issuer && stored.serial == serial;
         let is_external = |it: &Arc<AgentCertificate>| {
             it.issued.as_ref().is_some_and(|bundle| bundle.signer == Signer::External) && it.certificates().any(is_it)
         };
@@ -187,23 +187,23 @@ impl CertificateCache {
     fn is_superseded(&self, found: &VerifiedClientCertificate) -> bool {
         let Identity::Certificate { namespace, uid, .. } = &found.identity else { return false };
         let known = self.of_agent_in(namespace, uid);
-        let mut held = known.iter().flat_map(|it| it.certificates());
-        let is_held = held.clone().any(|held| held.issuer == found.issuer && held.serial == found.serial);
-        !is_held && held.any(|held| held.not_before > found.not_before)
+        let mut stored = known.iter().flat_map(|it| it.certificates());
+        let is_stored = stored.clone().any(|stored| stored.issuer == found.issuer && stored.serial == found.serial);
+        !is_stored && stored.any(|stored| stored.not_before > found.not_before)
     }
 
     /// Returns the Secret that contains exactly this certificate, and the fields that identify the certificate.
     /// Certificates are public. A user who copies one into another namespace must not move its holder there, so the
     /// oldest Secret wins.
     #[must_use]
-    pub fn find_holder(&self, certificate: &CertificateDer<'_>) -> Option<(Arc<AgentCertificate>, HeldCertificate)> {
+    pub fn find_holder(&self, certificate: &CertificateDer<'_>) -> Option<(Arc<AgentCertificate>, StoredCertificate)> {
         let digest: [u8; 32] = Sha256::digest(certificate).into();
         let known = self.known.read();
         let secrets = known.find(&known.by_digest, digest);
         let oldest = secrets.min_by(|one, other| (one.created_at, &one.key).cmp(&(other.created_at, &other.key)));
         let found = Arc::clone(oldest?);
-        let held = found.certificates().find(|held| held.digest == digest)?.clone();
-        Some((found, held))
+        let stored = found.certificates().find(|stored| stored.digest == digest)?.clone();
+        Some((found, stored))
     }
 
     /// Returns a channel with the agents whose certificates or requests have changed.
@@ -242,14 +242,14 @@ impl CachedCertificates {
         for change in changes {
             if let Some(previous) = change.previous {
                 self.by_agent.remove(&(previous.agent, change.key.clone()));
-                for held in previous.certificates() {
-                    self.by_digest.remove(&(held.digest, change.key.clone()));
+                for stored in previous.certificates() {
+                    self.by_digest.remove(&(stored.digest, change.key.clone()));
                 }
                 agents.push(previous.agent);
             }
             if let Some(known) = self.objects.get(&change.key) {
                 self.by_agent.insert((known.agent, known.key.clone()));
-                self.by_digest.extend(known.certificates().map(|held| (held.digest, known.key.clone())));
+                self.by_digest.extend(known.certificates().map(|stored| (stored.digest, known.key.clone())));
                 agents.push(known.agent);
             }
         }

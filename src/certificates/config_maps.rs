@@ -10,7 +10,7 @@ use rustls_pki_types::CertificateDer;
 
 use super::{
     CA_KEY,
-    agent_name::is_plain,
+    agent_name::is_name_segment,
     key::KeyId,
     metadata,
     pem::{PemError, read_certificates, write_certificates},
@@ -37,7 +37,7 @@ const SIGNED_BY_ANNOTATION: &str = "opamp.dev/crl-signed-by";
 
 /// Why a ConfigMap of the operator cannot be parsed.
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub enum PublishedError {
+pub enum TrustConfigMapError {
     /// The bundle is missing or invalid.
     #[error("{CA_KEY}: {0}")]
     Bundle(#[from] PemError),
@@ -69,9 +69,9 @@ impl TrustedAuthorities {
     }
 
     /// Parses a ConfigMap that [`Self::to_config_map`] has created.
-    pub fn read(config_map: &ConfigMap) -> Result<Self, PublishedError> {
+    pub fn read(config_map: &ConfigMap) -> Result<Self, TrustConfigMapError> {
         Ok(Self {
-            cluster: annotation(config_map, CLUSTER_ANNOTATION, |name| is_plain(name).then(|| name.to_owned()))?,
+            cluster: annotation(config_map, CLUSTER_ANNOTATION, |name| is_name_segment(name).then(|| name.to_owned()))?,
             bundle: read_certificates(value(config_map, CA_KEY).as_bytes())?,
             issuers: annotation(config_map, ISSUERS_ANNOTATION, read_keys)?,
         })
@@ -106,12 +106,12 @@ impl PublishedRevocations {
     }
 
     /// Parses a ConfigMap that [`Self::to_config_map`] has created.
-    pub fn read(config_map: &ConfigMap) -> Result<Self, PublishedError> {
+    pub fn read(config_map: &ConfigMap) -> Result<Self, TrustConfigMapError> {
         Ok(Self {
             number: annotation(config_map, NUMBER_ANNOTATION, |text| text.parse().ok())?,
             signed_at: annotation(config_map, SIGNED_AT_ANNOTATION, |text| text.parse().ok())?,
             signed_by: annotation(config_map, SIGNED_BY_ANNOTATION, KeyId::parse)?,
-            revocations: Revocations::parse(value(config_map, REVOKED_KEY)).ok_or(PublishedError::List)?,
+            revocations: Revocations::parse(value(config_map, REVOKED_KEY)).ok_or(TrustConfigMapError::List)?,
             list: value(config_map, LIST_KEY).to_owned(),
         })
     }
@@ -131,8 +131,8 @@ fn annotation<T>(
     config_map: &ConfigMap,
     name: &'static str,
     read: impl FnOnce(&str) -> Option<T>,
-) -> Result<T, PublishedError> {
-    config_map.annotations().get(name).and_then(|text| read(text)).ok_or(PublishedError::Annotation(name))
+) -> Result<T, TrustConfigMapError> {
+    config_map.annotations().get(name).and_then(|text| read(text)).ok_or(TrustConfigMapError::Annotation(name))
 }
 
 fn value<'a>(config_map: &'a ConfigMap, key: &str) -> &'a str {
@@ -185,14 +185,14 @@ mod tests {
         let mut without = good.clone();
         without.data = None;
         for (case, config_map, expected) in [
-            ("empty", empty, PublishedError::Annotation(CLUSTER_ANNOTATION)),
+            ("empty", empty, TrustConfigMapError::Annotation(CLUSTER_ANNOTATION)),
             (
                 "a cluster with a slash",
                 spoilt(CLUSTER_ANNOTATION, "a/b"),
-                PublishedError::Annotation(CLUSTER_ANNOTATION),
+                TrustConfigMapError::Annotation(CLUSTER_ANNOTATION),
             ),
-            ("no keys", spoilt(ISSUERS_ANNOTATION, "5e"), PublishedError::Annotation(ISSUERS_ANNOTATION)),
-            ("no bundle", without, PublishedError::Bundle(PemError::Empty)),
+            ("no keys", spoilt(ISSUERS_ANNOTATION, "5e"), TrustConfigMapError::Annotation(ISSUERS_ANNOTATION)),
+            ("no bundle", without, TrustConfigMapError::Bundle(PemError::Empty)),
         ] {
             assert_eq!(TrustedAuthorities::read(&config_map).unwrap_err(), expected, "{case}");
         }

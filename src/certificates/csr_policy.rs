@@ -23,7 +23,7 @@ use super::agent_name::AgentName;
 /// The only key usage that an agent can request.
 const DIGITAL_SIGNATURE: u16 = 1;
 
-/// What goes beyond an agent's own name. No variant quotes it.
+/// Why a CSR or certificate violates the policy. No variant quotes its content.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum CsrPolicyViolation {
     /// The subject is not the agent's own name.

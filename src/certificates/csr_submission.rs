@@ -11,7 +11,7 @@ use kube::{
 
 use super::{
     certificate_cache::CertificateCache,
-    certificate_secret::{AgentCertificate, CertificateHolder, StoredError},
+    certificate_secret::{AgentCertificate, CertificateHolder, CertificateSecretError},
     csr::CertificateRequest,
     issuance_policy::Validity,
     post_parameters,
@@ -69,7 +69,7 @@ pub enum SubmitRequestError {
         key: ObjectKey,
         /// Why the Secret is invalid.
         #[source]
-        error: StoredError,
+        error: CertificateSecretError,
     },
 }
 

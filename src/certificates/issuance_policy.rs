@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     ca::BACKDATED,
-    certificate_secret::{HeldCertificate, IssuedCertificateBundle, Signer},
+    certificate_secret::{IssuedCertificateBundle, Signer, StoredCertificate},
     x509::{saturating_add, saturating_duration, saturating_sub},
 };
 use crate::api::enrollment::CertificateSettings;
@@ -34,7 +34,7 @@ impl Validity {
     /// renewed in the first third of its lifetime, whatever the fleet configures: the next renewal would be due at
     /// once, again and again.
     pub fn renewal_time(&self, agent: &InstanceUid, bundle: &IssuedCertificateBundle) -> Timestamp {
-        let HeldCertificate { not_before, not_after, .. } = bundle.certificate;
+        let StoredCertificate { not_before, not_after, .. } = bundle.certificate;
         let issued_at = match bundle.signer {
             Signer::Operator => saturating_add(not_before, BACKDATED),
             // External issuers backdate by any amount, and some issue certificates for longer than requested.
@@ -84,7 +84,7 @@ mod tests {
         for (signer, not_before) in [(Signer::Operator, -300), (Signer::External, 0)] {
             let (not_before, not_after) = (at(not_before), at(60));
             let (issuer, serial) = (KeyId::from_spki(b"issuer"), Serial::from_der(&[1]).unwrap());
-            let certificate = HeldCertificate { digest: [0; 32], issuer, serial, not_before, not_after };
+            let certificate = StoredCertificate { digest: [0; 32], issuer, serial, not_before, not_after };
             let granted =
                 IssuedCertificateBundle { chain: "".into(), ca: "".into(), signer, certificate, previous: None };
             let moment = validity.renewal_time(&uid(1), &granted);
@@ -96,7 +96,7 @@ mod tests {
     fn backdated_external_certificate_is_not_renewed_immediately() {
         let validity = Validity { duration: Duration::from_secs(600), renew_before: Duration::from_secs(540) };
         for (case, not_before, not_after) in [("an hour", -3_600, 600), ("not at all", 0, 600), ("longer", 0, 86_400)] {
-            let certificate = HeldCertificate {
+            let certificate = StoredCertificate {
                 digest: [0; 32],
                 issuer: KeyId::from_spki(b"issuer"),
                 serial: Serial::from_der(&[1]).unwrap(),

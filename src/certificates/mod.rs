@@ -46,13 +46,13 @@ use crate::{api::FIELD_MANAGER, kubernetes::RequestError};
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// Key of the certificate in all Secrets of this module, and of the private key.
+/// The data keys of the certificate and of the private key in all Secrets of this module.
 pub(crate) const CERTIFICATE_KEY: &str = "tls.crt";
 pub(crate) const PRIVATE_KEY: &str = "tls.key";
 /// Key of the CA certificates in Secrets and ConfigMaps.
 pub(crate) const CA_KEY: &str = "ca.crt";
 
-/// Returns `None` if another client was faster: the object already exists, has changed, or is gone. This is no error,
+/// Returns `None` if another client was faster: the object already exists, has changed, or is gone. This is normal,
 /// because the next step starts from the new state.
 pub(crate) fn unless_outdated<T>(result: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
     match result {

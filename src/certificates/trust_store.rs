@@ -14,7 +14,7 @@ use super::{
     ca::BACKDATED,
     client_ca_owners::{ClientCaOwners, OWNERS_NAME},
     client_verifier::{ClientCertificateError, ClientVerifier, VerifiedClientCertificate},
-    config_maps::{CA_NAME, PublishedError, PublishedRevocations, REVOCATIONS_NAME, TrustedAuthorities},
+    config_maps::{CA_NAME, PublishedRevocations, REVOCATIONS_NAME, TrustConfigMapError, TrustedAuthorities},
     key::KeyId,
     pem::write_certificates,
     revocation_list::HolderId,
@@ -42,7 +42,7 @@ pub struct TrustSnapshot {
 
 impl TrustSnapshot {
     /// Adds the content of one of the watched ConfigMaps.
-    pub(crate) fn with_config_map(mut self, config_map: &ConfigMap) -> Result<Self, PublishedError> {
+    pub(crate) fn with_config_map(mut self, config_map: &ConfigMap) -> Result<Self, TrustConfigMapError> {
         match config_map.name_any().as_str() {
             CA_NAME => {
                 let authorities = self.authorities.insert(TrustedAuthorities::read(config_map)?);

@@ -14,8 +14,8 @@ use crate::{
 /// Timeout of the request. A server that does not answer in time is treated as unavailable.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns an error if a definition is missing. Otherwise every watch would fail with an unhelpful message. It is no
-/// error if the API server does not answer: the watches wait for it.
+/// Returns an error if a definition is missing. Otherwise every watch would fail with an unhelpful message. An API
+/// server that does not answer is not an error: the watches wait for it.
 pub async fn check_installed(client: &Client) -> anyhow::Result<()> {
     let version = AgentFleet::api_version(&());
     let response = timeout(REQUEST_TIMEOUT, client.list_api_group_resources(&version)).await;

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
     use crate::{
         certificates::{
-            certificate_secret::{HeldCertificate, KeyOrigin, Signer},
+            certificate_secret::{KeyOrigin, Signer, StoredCertificate},
             key::{KeyId, PrivateKey},
             serial::Serial,
         },
@@ -151,7 +151,7 @@ mod tests {
     }
 
     fn issued(private_key: Option<&str>) -> AgentCertificate {
-        let held = HeldCertificate {
+        let held = StoredCertificate {
             digest: [1; 32],
             issuer: KeyId([2; 32]),
             serial: Serial::random(),

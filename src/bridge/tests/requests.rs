@@ -26,7 +26,7 @@ use crate::{
         tests::CapturedLog,
     },
     certificates::{
-        certificate_secret::{AgentCertificate, CertificateHolder, StoredError},
+        certificate_secret::{AgentCertificate, CertificateHolder, CertificateSecretError},
         csr_submission::SubmitRequestError,
     },
     fleets::FleetEntry,
@@ -268,7 +268,7 @@ async fn failed_request_submission_is_retried_while_the_agent_is_connected() {
     advance(Duration::from_secs(10)).await;
     assert_eq!(replica.requests.taken(), 1);
     let key = ObjectKey::new("telemetry", "opamp-cert-x");
-    replica.requests.fail(vec![SubmitRequestError::InvalidSecret { key, error: StoredError::Empty }]);
+    replica.requests.fail(vec![SubmitRequestError::InvalidSecret { key, error: CertificateSecretError::Empty }]);
     let mut second = able();
     let other = by_token(&replica);
     other.send_one(&asking(second.report(), csr(&self::key(), None)));

@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 use self::values::CertificateSecretValues;
 use super::{
     CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
-    agent_name::{AgentName, is_plain},
+    agent_name::{AgentName, is_name_segment},
     ca::Issued,
     csr::CertificateRequest,
     key::{KeyId, PrivateKey},
@@ -65,7 +65,7 @@ const MAX_REASON_CHARS: usize = 1024;
 
 /// Why a Secret of this type is invalid. No variant contains data from the Secret.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum StoredError {
+pub enum CertificateSecretError {
     /// The Secret has another type.
     #[error("its type is not {AGENT_CERTIFICATE_TYPE}")]
     Type,
@@ -117,9 +117,9 @@ pub struct IssuedCertificateBundle {
     /// Who signed the certificate.
     pub signer: Signer,
     /// The fields that identify the certificate.
-    pub certificate: HeldCertificate,
+    pub certificate: StoredCertificate,
     /// The previous certificate, which the agent may still use. It is kept until the agent uses the new one.
-    pub previous: Option<HeldCertificate>,
+    pub previous: Option<StoredCertificate>,
 }
 
 /// Who signed a certificate.
@@ -147,7 +147,7 @@ impl From<&CertificateSettings> for Signer {
 
 /// The fields that identify a certificate of an agent.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct HeldCertificate {
+pub struct StoredCertificate {
     /// SHA-256 of the certificate in DER.
     pub digest: [u8; 32],
     /// The id of the issuer's key. If the key is unknown, a digest of the issuer's name.
@@ -198,17 +198,17 @@ pub fn secret_name(agent: &InstanceUid, key: &KeyId) -> String {
 
 impl AgentCertificate {
     /// Parses and validates a Secret. Any user with write access could have written it.
-    pub fn read(secret: &Secret) -> Result<Self, StoredError> {
+    pub fn read(secret: &Secret) -> Result<Self, CertificateSecretError> {
         if secret.type_.as_deref() != Some(AGENT_CERTIFICATE_TYPE) {
-            return Err(StoredError::Type);
+            return Err(CertificateSecretError::Type);
         }
         let agent = secret.labels().get(AGENT_LABEL).and_then(|name| InstanceUid::from_name(name));
-        let agent = agent.ok_or(StoredError::Label(AGENT_LABEL))?;
-        let fleet = secret.labels().get(FLEET_LABEL).filter(|name| is_plain(name)).cloned();
+        let agent = agent.ok_or(CertificateSecretError::Label(AGENT_LABEL))?;
+        let fleet = secret.labels().get(FLEET_LABEL).filter(|name| is_name_segment(name)).cloned();
         let values = CertificateSecretValues { secret, agent };
         let (request, private_key) = (values.request()?, values.private_key()?);
         if request.is_none() && private_key.is_none() {
-            return Err(StoredError::Empty);
+            return Err(CertificateSecretError::Empty);
         }
         let annotation = |name: &str| secret.annotations().get(name).map(String::as_str);
         let mut read = Self {
@@ -217,7 +217,7 @@ impl AgentCertificate {
             resource_version: secret.resource_version().unwrap_or_default(),
             created_at: secret.metadata.creation_timestamp.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0),
             agent,
-            fleet: fleet.ok_or(StoredError::Label(FLEET_LABEL))?,
+            fleet: fleet.ok_or(CertificateSecretError::Label(FLEET_LABEL))?,
             origin: if private_key.is_some() { KeyOrigin::Operator } else { KeyOrigin::Agent },
             request: None,
             private_key,
@@ -240,7 +240,7 @@ impl AgentCertificate {
     }
 
     /// Returns all certificates in the Secret, the newest first.
-    pub fn certificates(&self) -> impl Iterator<Item = &HeldCertificate> + Clone {
+    pub fn certificates(&self) -> impl Iterator<Item = &StoredCertificate> + Clone {
         self.issued.iter().flat_map(|bundle| std::iter::once(&bundle.certificate).chain(&bundle.previous))
     }
 
@@ -257,9 +257,9 @@ impl AgentCertificate {
         now: Timestamp,
     ) -> Option<&Arc<IssuedCertificateBundle>> {
         self.issued.as_ref().filter(|bundle| {
-            let held = &bundle.certificate;
-            let is_accepted = bundle.signer == Signer::External || is_trusted(&held.issuer);
-            is_accepted && held.not_before <= now && now < held.not_after
+            let stored = &bundle.certificate;
+            let is_accepted = bundle.signer == Signer::External || is_trusted(&stored.issuer);
+            is_accepted && stored.not_before <= now && now < stored.not_after
         })
     }
 
@@ -295,7 +295,9 @@ pub fn best_certificate<'a>(
     now: Timestamp,
 ) -> Option<&'a Arc<AgentCertificate>> {
     let valid = secrets.filter_map(|secret| Some((secret, &secret.valid_certificate(&is_trusted, now)?.certificate)));
-    Some(valid.max_by_key(|&(secret, held)| (secret.origin, held.not_before, held.not_after, &secret.key.name))?.0)
+    Some(
+        valid.max_by_key(|&(secret, stored)| (secret.origin, stored.not_before, stored.not_after, &secret.key.name))?.0,
+    )
 }
 
 /// The holder of a certificate.

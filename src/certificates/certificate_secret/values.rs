@@ -19,9 +19,9 @@ use super::{
         secret_value,
         x509::{CertificateFields, CertificateRole, is_signed_by},
     },
-    CA_KEY, CERTIFICATE_KEY, CertificateRefusal, HeldCertificate, ISSUER_ANNOTATION, IssuedCertificateBundle,
+    CA_KEY, CERTIFICATE_KEY, CertificateRefusal, CertificateSecretError, ISSUER_ANNOTATION, IssuedCertificateBundle,
     MAX_REASON_CHARS, NAME_PREFIX, PREVIOUS_CERTIFICATE_KEY, PRIVATE_KEY, REFUSED_ANNOTATION, REFUSED_AT_ANNOTATION,
-    REQUEST_KEY, Signer, StoredError, secret_name,
+    REQUEST_KEY, Signer, StoredCertificate, secret_name,
 };
 
 /// Maximum size of a certificate chain in bytes. Four certificates with the largest keys need a third of it. Each
@@ -37,26 +37,30 @@ pub(super) struct CertificateSecretValues<'a> {
 }
 
 impl<'a> CertificateSecretValues<'a> {
-    fn get(&self, key: &'static str, limit: usize) -> Result<Option<&'a [u8]>, StoredError> {
+    fn get(&self, key: &'static str, limit: usize) -> Result<Option<&'a [u8]>, CertificateSecretError> {
         let value = secret_value(self.secret, key);
-        if value.is_some_and(|value| value.len() > limit) { Err(StoredError::TooLarge(key)) } else { Ok(value) }
+        if value.is_some_and(|value| value.len() > limit) {
+            Err(CertificateSecretError::TooLarge(key))
+        } else {
+            Ok(value)
+        }
     }
 
     fn matches_name(&self, key: &KeyId) -> bool {
         self.secret.metadata.name.as_deref() == Some(secret_name(&self.agent, key).as_str())
     }
 
-    pub(super) fn request(&self) -> Result<Option<&'a [u8]>, StoredError> {
+    pub(super) fn request(&self) -> Result<Option<&'a [u8]>, CertificateSecretError> {
         let prefix = format!("{NAME_PREFIX}{}-", self.agent);
         let is_for_agent = self.secret.name_any().starts_with(&prefix);
-        if is_for_agent { self.get(REQUEST_KEY, MAX_REQUEST) } else { Err(StoredError::Name) }
+        if is_for_agent { self.get(REQUEST_KEY, MAX_REQUEST) } else { Err(CertificateSecretError::Name) }
     }
 
-    pub(super) fn private_key(&self) -> Result<Option<PrivateKey>, StoredError> {
+    pub(super) fn private_key(&self) -> Result<Option<PrivateKey>, CertificateSecretError> {
         let Some(bytes) = self.get(PRIVATE_KEY, MAX_KEY_BYTES)? else { return Ok(None) };
         let key = PrivateKey::from_bytes(bytes);
         let is_valid = key.id().is_some_and(|id| self.matches_name(&id));
-        if is_valid { Ok(Some(key)) } else { Err(StoredError::Key) }
+        if is_valid { Ok(Some(key)) } else { Err(CertificateSecretError::Key) }
     }
 
     pub(super) fn refused(&self) -> Option<CertificateRefusal> {
@@ -66,7 +70,7 @@ impl<'a> CertificateSecretValues<'a> {
         Some(CertificateRefusal { reason: why, refused_at: at.unwrap_or(Timestamp::UNIX_EPOCH) })
     }
 
-    pub(super) fn issued(&self) -> Result<Option<IssuedCertificateBundle>, StoredError> {
+    pub(super) fn issued(&self) -> Result<Option<IssuedCertificateBundle>, CertificateSecretError> {
         let chain = self.certificates(CERTIFICATE_KEY)?;
         let Some(certificate) = chain.first() else { return Ok(None) };
         let ca = self.certificates(CA_KEY)?;
@@ -94,9 +98,9 @@ impl<'a> CertificateSecretValues<'a> {
         !X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| check_certificate(&parsed, &own).is_ok())
     }
 
-    fn certificates(&self, key: &'static str) -> Result<Vec<CertificateDer<'static>>, StoredError> {
+    fn certificates(&self, key: &'static str) -> Result<Vec<CertificateDer<'static>>, CertificateSecretError> {
         let Some(pem) = self.get(key, MAX_CHAIN_BYTES)? else { return Ok(Vec::new()) };
-        read_certificates(pem).map_err(|_| StoredError::Certificate(key))
+        read_certificates(pem).map_err(|_| CertificateSecretError::Certificate(key))
     }
 
     /// Returns the fields that identify a certificate. A user who can write Secrets could store a certificate with the
@@ -107,8 +111,8 @@ impl<'a> CertificateSecretValues<'a> {
         key: &'static str,
         certificate: &CertificateDer<'static>,
         issuers: [Option<&CertificateDer<'static>>; 2],
-    ) -> Result<HeldCertificate, StoredError> {
-        let wrong = StoredError::Certificate(key);
+    ) -> Result<StoredCertificate, CertificateSecretError> {
+        let wrong = CertificateSecretError::Certificate(key);
         let fields = CertificateFields::read(certificate).map_err(|_| wrong)?;
         if fields.role != CertificateRole::EndEntity
             || !self.matches_name(&fields.key)
@@ -121,6 +125,6 @@ impl<'a> CertificateSecretValues<'a> {
             None => fields.issuer_name,
         };
         let CertificateFields { serial, not_before, not_after, .. } = fields;
-        Ok(HeldCertificate { digest: Sha256::digest(certificate).into(), issuer, serial, not_before, not_after })
+        Ok(StoredCertificate { digest: Sha256::digest(certificate).into(), issuer, serial, not_before, not_after })
     }
 }

@@ -11,8 +11,8 @@ use crate::{
     certificates::{
         ca::{CertificateAuthority, Issued},
         certificate_secret::{
-            AGENT_LABEL, AgentCertificate, CertificateHolder, KeyOrigin, REFUSED_ANNOTATION, SERIAL_ANNOTATION, Signer,
-            StoredError,
+            AGENT_LABEL, AgentCertificate, CertificateHolder, CertificateSecretError, KeyOrigin, REFUSED_ANNOTATION,
+            SERIAL_ANNOTATION, Signer,
         },
         csr::CertificateRequest,
         key::PublicKey,
@@ -149,18 +149,22 @@ fn rejects_certificate_secrets_with_invalid_type_or_labels() {
         secret
     };
     for (case, secret, expected) in [
-        ("another type", change(&|secret| secret.type_ = Some("Opaque".into())), StoredError::Type),
-        ("no agent", change(&|secret| secret.metadata.labels = None), StoredError::Label(AGENT_LABEL)),
+        ("another type", change(&|secret| secret.type_ = Some("Opaque".into())), CertificateSecretError::Type),
+        ("no agent", change(&|secret| secret.metadata.labels = None), CertificateSecretError::Label(AGENT_LABEL)),
         (
             "no UUID",
             change(&|secret| drop(secret.labels_mut().insert(AGENT_LABEL.into(), "x".into()))),
-            StoredError::Label(AGENT_LABEL),
+            CertificateSecretError::Label(AGENT_LABEL),
         ),
-        ("no fleet", change(&|secret| drop(secret.labels_mut().remove(FLEET_LABEL))), StoredError::Label(FLEET_LABEL)),
+        (
+            "no fleet",
+            change(&|secret| drop(secret.labels_mut().remove(FLEET_LABEL))),
+            CertificateSecretError::Label(FLEET_LABEL),
+        ),
         (
             "another agent's",
             change(&|secret| drop(secret.labels_mut().insert(AGENT_LABEL.into(), uid(2).to_string()))),
-            StoredError::Name,
+            CertificateSecretError::Name,
         ),
     ] {
         assert_eq!(AgentCertificate::read(&secret), Err(expected), "{case}");
@@ -169,6 +173,7 @@ fn rejects_certificate_secrets_with_invalid_type_or_labels() {
 
 #[test]
 fn rejects_invalid_certificate_secrets() {
+    use CertificateSecretError::{Certificate, Empty, Key, TooLarge};
     let good = with_operator_key();
     let change = |change: &dyn Fn(&mut Secret)| {
         let mut secret = good.clone();
@@ -184,23 +189,23 @@ fn rejects_invalid_certificate_secrets() {
     let of_foreign = |key: &str| foreign.data.as_ref().unwrap()[key].0.clone();
     let authority = authority().chain().into_bytes();
     for (case, secret, expected) in [
-        ("no data", change(&|secret| secret.data = None), StoredError::Empty),
-        ("another key", value("tls.key", of_foreign("tls.key")), StoredError::Key),
-        ("no key", value("tls.key", b"canary".to_vec()), StoredError::Key),
-        ("no text", value("tls.key", vec![0xff; 9]), StoredError::Key),
-        ("a huge key", value("tls.key", vec![b'a'; 20_000]), StoredError::TooLarge("tls.key")),
-        ("a huge request", value("csr", vec![b'a'; 20_000]), StoredError::TooLarge("csr")),
-        ("a huge chain", value("tls.crt", vec![b'a'; 40_000]), StoredError::TooLarge("tls.crt")),
-        ("foreign certificate", value("tls.crt", of_foreign("tls.crt")), StoredError::Certificate("tls.crt")),
-        ("a CA's certificate", value("tls.crt", authority.clone()), StoredError::Certificate("tls.crt")),
-        ("no certificate", value("tls.crt", b"canary".to_vec()), StoredError::Certificate("tls.crt")),
-        ("no CA", value("ca.crt", b"canary".to_vec()), StoredError::Certificate("ca.crt")),
+        ("no data", change(&|secret| secret.data = None), Empty),
+        ("another key", value("tls.key", of_foreign("tls.key")), Key),
+        ("no key", value("tls.key", b"canary".to_vec()), Key),
+        ("no text", value("tls.key", vec![0xff; 9]), Key),
+        ("a huge key", value("tls.key", vec![b'a'; 20_000]), TooLarge("tls.key")),
+        ("a huge request", value("csr", vec![b'a'; 20_000]), TooLarge("csr")),
+        ("a huge chain", value("tls.crt", vec![b'a'; 40_000]), TooLarge("tls.crt")),
+        ("foreign certificate", value("tls.crt", of_foreign("tls.crt")), Certificate("tls.crt")),
+        ("a CA's certificate", value("tls.crt", authority.clone()), Certificate("tls.crt")),
+        ("no certificate", value("tls.crt", b"canary".to_vec()), Certificate("tls.crt")),
+        ("no CA", value("ca.crt", b"canary".to_vec()), Certificate("ca.crt")),
         (
             "a copy in another namespace",
             change(&|secret| secret.metadata.namespace = Some("bank".into())),
-            StoredError::Certificate("tls.crt"),
+            Certificate("tls.crt"),
         ),
-        ("foreign previous", value("previous.crt", of_foreign("tls.crt")), StoredError::Certificate("previous.crt")),
+        ("foreign previous", value("previous.crt", of_foreign("tls.crt")), Certificate("previous.crt")),
     ] {
         let error = AgentCertificate::read(&secret).unwrap_err();
         assert_eq!(error, expected, "{case}");
@@ -246,9 +251,10 @@ fn forged_certificate_with_a_copied_serial_has_another_issuer_key() {
 fn rejects_secret_with_a_copied_certificate_of_a_client_ca() {
     let (key, mut parameters) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
     let csr = CertificateRequest::make(&super::name(1), &key).unwrap();
-    for (subject, expected) in
-        [(uid(1).to_string(), None), ("teller.bank.example".into(), Some(StoredError::Certificate("tls.crt")))]
-    {
+    for (subject, expected) in [
+        (uid(1).to_string(), None),
+        ("teller.bank.example".into(), Some(CertificateSecretError::Certificate("tls.crt"))),
+    ] {
         parameters.distinguished_name = crate::certificates::ca::common_name(&subject);
         let certificate = parameters.signed_by(&key, authority().issuer()).unwrap().pem();
         let mut secret = holder(1).request_secret(&csr);

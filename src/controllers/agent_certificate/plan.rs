@@ -9,7 +9,7 @@ use crate::{
     agent_status::agent_summary::{Acceptance, AgentSummary},
     api::{agent::Access, enrollment::CertificateSettings},
     certificates::{
-        certificate_secret::{AgentCertificate, CertificateHolder, HeldCertificate, KeyOrigin, best_certificate},
+        certificate_secret::{AgentCertificate, CertificateHolder, KeyOrigin, StoredCertificate, best_certificate},
         issuance_policy::Validity,
         x509::{saturating_add, saturating_sub},
     },
@@ -164,7 +164,7 @@ impl CertificatePlanner<'_> {
 /// Returns whether an admitted agent needs a Secret. It needs its requests, its best certificate and the one in use. It
 /// needs the certificates of a previous fleet until it uses the best one.
 fn is_needed(secret: &AgentCertificate, best: Option<&Arc<AgentCertificate>>, agent: &AgentSummary) -> bool {
-    let is_used = |secret: &AgentCertificate| secret.certificates().any(|held| is_in_use(held, agent));
+    let is_used = |secret: &AgentCertificate| secret.certificates().any(|stored| is_in_use(stored, agent));
     if !is_of_current_fleet(secret, agent) {
         return secret.issued.is_some() && !best.is_some_and(|best| is_used(best));
     }
@@ -174,7 +174,7 @@ fn is_needed(secret: &AgentCertificate, best: Option<&Arc<AgentCertificate>>, ag
 /// Returns when the certificates in a Secret expire, or its refusal if it has none. A pending request does not expire.
 fn expiry(secret: &AgentCertificate) -> Option<Timestamp> {
     let refusal = secret.refusal.as_ref().map(|refusal| saturating_add(refusal.refused_at, REFUSAL_RETENTION));
-    secret.certificates().map(|held| held.not_after).max().or(refusal).filter(|_| !secret.needs_answer())
+    secret.certificates().map(|stored| stored.not_after).max().or(refusal).filter(|_| !secret.needs_answer())
 }
 
 /// Returns when the operator stops waiting for a CSR. `None` if the agent has its own key or cannot receive one.
@@ -190,7 +190,7 @@ fn is_of_current_fleet(secret: &AgentCertificate, agent: &AgentSummary) -> bool 
 }
 
 /// Returns whether the agent last connected with this certificate.
-fn is_in_use(certificate: &HeldCertificate, agent: &AgentSummary) -> bool {
+fn is_in_use(certificate: &StoredCertificate, agent: &AgentSummary) -> bool {
     let used = agent.certificate.as_ref().filter(|used| used.in_use_since.is_some());
     used.is_some_and(|used| *used.serial == certificate.serial.to_string())
 }

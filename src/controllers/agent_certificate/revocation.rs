@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     certificates::{
-        certificate_secret::HeldCertificate,
+        certificate_secret::StoredCertificate,
         revocation_list::{HolderId, Revocation, Revocations},
         x509::saturating_add,
     },
@@ -48,7 +48,8 @@ impl RevocationPlanner<'_> {
         if !is_listed && self.list.free_entries(self.now) > 0 {
             steps.push(CertificateStep::UpdateRevocationList);
         }
-        let listed = observed.revoked_secrets.iter().filter(|it| !it.certificates().any(|held| self.is_missing(held)));
+        let listed =
+            observed.revoked_secrets.iter().filter(|it| !it.certificates().any(|stored| self.is_missing(stored)));
         steps.extend(listed.cloned().map(CertificateStep::DeleteSecret));
         if is_listed && observed.revoked_secrets.is_empty() && has_finalizer {
             steps.push(CertificateStep::RemoveFinalizer);
@@ -66,15 +67,15 @@ impl RevocationPlanner<'_> {
     pub(super) fn missing_entries(&self, observed: &ObservedCertificates) -> Vec<Revocation> {
         let (holder, at) = (HolderId::of(&observed.agent.namespace, &observed.agent.uid), self.now);
         let entry =
-            |HeldCertificate { issuer, serial, not_after, .. }| Revocation { issuer, serial, holder, at, not_after };
+            |StoredCertificate { issuer, serial, not_after, .. }| Revocation { issuer, serial, holder, at, not_after };
         let certificates = observed.revoked_secrets.iter().flat_map(|secret| secret.certificates());
-        let entries: Vec<_> = certificates.filter(|held| self.is_missing(held)).cloned().map(entry).collect();
+        let entries: Vec<_> = certificates.filter(|stored| self.is_missing(stored)).cloned().map(entry).collect();
         if entries.is_empty() { Vec::from_iter(self.placeholder(holder, observed)) } else { entries }
     }
 
     /// Returns whether a certificate must still be added to the list. Certificates of external issuers are never added,
     /// because any user who can write Secrets could add any serial number. They become invalid with their Secret.
-    fn is_missing(&self, HeldCertificate { issuer, serial, not_after, .. }: &HeldCertificate) -> bool {
+    fn is_missing(&self, StoredCertificate { issuer, serial, not_after, .. }: &StoredCertificate) -> bool {
         self.now < *not_after && self.ca.trusted.issuers.contains(issuer) && !self.list.contains(issuer, serial)
     }
 

@@ -13,7 +13,7 @@ use kube::ResourceExt as _;
 
 use crate::certificates::{
     CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
-    agent_name::is_plain,
+    agent_name::is_name_segment,
     ca::{AuthorityError, CertificateAuthority},
     config_maps::{
         CA_NAME, CLUSTER_ANNOTATION, ISSUERS_ANNOTATION, PublishedRevocations, TrustedAuthorities, read_keys,
@@ -129,7 +129,7 @@ impl<'a> StoredCertificateAuthority<'a> {
     fn cluster(&self, flag: Option<&str>) -> Result<String, CaStateError> {
         let published = self.published.map(|published| published.cluster.as_str());
         match flag.or_else(|| self.annotation(CLUSTER_ANNOTATION)).or(published) {
-            Some(name) if is_plain(name) => Ok(name.to_owned()),
+            Some(name) if is_name_segment(name) => Ok(name.to_owned()),
             Some(_) => Err(CaStateError::ClusterName),
             None => Ok(format!("{:010x}", rand::random::<u64>() >> 24)),
         }

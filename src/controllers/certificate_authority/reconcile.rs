@@ -16,7 +16,7 @@ use tokio_stream::wrappers::WatchStream;
 
 use super::{
     plan::{CaState, CaStateError, plan_revocation_list},
-    server_certificate::{self, SERVER_NAME},
+    server_certificate::{self, SERVER_SECRET_NAME},
 };
 use crate::{
     certificates::{
@@ -61,7 +61,7 @@ pub(in crate::controllers) async fn run(context: &CertificateContext) {
     let key = |name| ObjectKey::new(&context.namespace, name);
     let triggers = stream::select_all([
         context.watches.watch_object::<Secret>(&key(CA_NAME)).map(drop).boxed(),
-        context.watches.watch_object::<Secret>(&key(SERVER_NAME)).map(drop).boxed(),
+        context.watches.watch_object::<Secret>(&key(SERVER_SECRET_NAME)).map(drop).boxed(),
         // The trust store watches the ConfigMaps.
         WatchStream::new(context.trust.subscribe_to_changes()).map(drop).boxed(),
         WatchStream::new(context.named_cas.clone()).map(drop).boxed(),
@@ -102,15 +102,19 @@ struct CaReconciler<'a> {
 
 impl CaReconciler<'_> {
     async fn reconcile(&self) -> Result<(), CaReconcileError> {
-        let (secret, published, mut server, list) =
-            tokio::try_join!(self.get(CA_NAME), self.get(CA_NAME), self.get(SERVER_NAME), self.get(REVOCATIONS_NAME))?;
+        let (secret, published, mut server, list) = tokio::try_join!(
+            self.get(CA_NAME),
+            self.get(CA_NAME),
+            self.get(SERVER_SECRET_NAME),
+            self.get(REVOCATIONS_NAME)
+        )?;
         let CertificateContext { cluster, namespace, server_names, trust, .. } = self.context;
         // If a user has deleted a ConfigMap, the trust store still has its content.
         let trusted = published.as_ref().and_then(|it| TrustedAuthorities::read(it).ok());
         let (trusted, now) = (trusted.or_else(|| trust.snapshot().authorities().cloned()), Timestamp::now());
         let plan = CaState::plan(secret.as_ref(), trusted.as_ref(), cluster.as_deref(), now);
         let CaState { authority, previous_authority, trusted, secret_to_write } =
-            plan.inspect_err(|_| self.hand_over(None))?;
+            plan.inspect_err(|_| self.set_signing_ca(None))?;
         if let (Some(names), Some(previous)) = (server_names, &previous_authority)
             && server_certificate::should_renew_before_rotation(server.as_ref(), previous, now)
         {
@@ -124,14 +128,14 @@ impl CaReconciler<'_> {
         self.publish(trusted.to_config_map(namespace), published).await?;
         self.context.metrics.ca_not_after.set(authority.fields().not_after.as_second());
         let ca = Arc::new(SigningCa { authority, trusted });
-        self.hand_over(Some(Arc::clone(&ca)));
+        self.set_signing_ca(Some(Arc::clone(&ca)));
         // A problem with the server's certificate must not block revocations.
         let server = self.reconcile_server_certificate(server, &ca).await;
         self.reconcile_revocation_list(list, &ca).await.and(server)
     }
 
     /// Passes the CA to the controller of agent certificates, which reconciles all agents if the CA has changed.
-    fn hand_over(&self, ca: Option<Arc<SigningCa>>) {
+    fn set_signing_ca(&self, ca: Option<Arc<SigningCa>>) {
         if self.context.ca.borrow().as_ref().map(|it| &it.trusted) != ca.as_ref().map(|it| &it.trusted) {
             self.context.ca.send_replace(ca);
         }

@@ -15,7 +15,7 @@ use crate::certificates::{
 };
 
 /// The name of the Secret in the operator's namespace.
-pub const SERVER_NAME: &str = "opamp-server-tls";
+pub const SERVER_SECRET_NAME: &str = "opamp-server-tls";
 /// Annotation with the names in the certificate, separated by commas.
 const NAMES_ANNOTATION: &str = "opamp.dev/server-names";
 
@@ -83,7 +83,7 @@ pub fn issue(
 ) -> Result<Secret, AuthorityError> {
     let (issued, key) = authority.issue_server(names, now)?;
     let values = [(CERTIFICATE_KEY, issued.chain.as_str()), (PRIVATE_KEY, key.expose()), (CA_KEY, issued.ca.as_str())];
-    let mut secret = tls_secret(found, SERVER_NAME, &values);
+    let mut secret = tls_secret(found, SERVER_SECRET_NAME, &values);
     secret.annotations_mut().insert(NAMES_ANNOTATION.into(), names.join(","));
     Ok(secret)
 }
