@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use opamp::messages::{AgentToServer, RemoteConfigStatuses as State};
 
-use super::bench::{Agent, Replica, WRITE_DELAY, advance, asks_for_all, fleet, offered, patches, text};
+use super::{
+    bench::{Agent, Replica, WRITE_DELAY, advance, asks_for_all, fleet, offered, patches, text},
+    requests::asking,
+};
 use crate::api::condition::ConditionType;
 
 #[tokio::test(start_paused = true)]
@@ -130,4 +133,15 @@ async fn failed_configuration_is_not_offered_again_even_after_a_restart() {
     assert!(failed.at.0.as_second() > 1_000_000_000, "nor when: {:?}", failed.at);
     replica.publish(edge("better"));
     assert_eq!(text(&socket.due()[0]).as_deref(), Some("better"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn configuration_is_pushed_after_a_reply_that_refuses_a_certificate_request() {
+    let replica = Replica::alone(vec![fleet("telemetry", "edge").giving("first")]);
+    let socket = replica.open();
+    assert!(socket.send_one(&asking(Agent::new().report(), "no PEM")).error_response.is_some());
+    let pushed = socket.pushed();
+    assert_eq!(pushed.iter().filter_map(text).collect::<Vec<_>>(), ["first"]);
+    assert_ne!(pushed[0].capabilities, 0, "the error could not contain them");
+    assert_eq!(socket.pushed(), []);
 }

@@ -45,7 +45,7 @@ fn issuing_after_approval() -> FleetEntry {
 }
 
 /// Adds a certificate request to a message.
-fn asking(message: AgentToServer, request: impl Into<Bytes>) -> AgentToServer {
+pub(super) fn asking(message: AgentToServer, request: impl Into<Bytes>) -> AgentToServer {
     let certificate_request = Some(CertificateRequest { csr: request.into() });
     let opamp = Some(OpAmpConnectionSettingsRequest { certificate_request });
     AgentToServer { connection_settings_request: Some(ConnectionSettingsRequest { opamp }), ..message }

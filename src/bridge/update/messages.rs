@@ -86,8 +86,7 @@ impl AgentUpdate<'_> {
 
     /// Updates the status of an agent that stays connected, and decides whether its heartbeats take the fast path.
     fn finish_reply(&mut self, channel: Channel) {
-        // The reply contains what is due, unless it is a one-time message.
-        self.needs_push = self.state.session.has_queued_messages();
+        self.needs_push = self.state.session.needs_push_after_reply();
         let remote = self.state.remote_session(&self.inputs.settings.owner);
         if channel == Channel::Http && self.state.object.is_some() && self.state.status.reclaim(remote) {
             self.write(Urgency::Connection);

@@ -54,7 +54,11 @@ impl Session {
         let offers = self.due_offers(PerKind::from_fn(|_| OfferTrigger::Push), offer, now, &mut effects);
         let flags = if self.full_state_request.is_due() { self.due_report_flags(now) } else { 0 };
         if offers.0.iter().any(Option::is_some) || flags != 0 {
-            let capabilities = self.announced_requests.map_or(0, |_| self.due_capabilities(offer.certificate_requests));
+            let capabilities = match self.announced_requests {
+                Some(_) => self.due_capabilities(offer.certificate_requests),
+                None if self.last_reply.is_exclusive => server_capabilities(offer.certificate_requests),
+                None => 0,
+            };
             let fields = ServerMessageFields { offers, flags, capabilities, new_uid: None };
             effects.send.push((channel, fields.encode(self.uid)));
         }
@@ -62,7 +66,7 @@ impl Session {
     }
 
     /// Creates the reply to the agent of the session. An error or a one-time message excludes everything else (S2A-05),
-    /// so offers, capabilities and report requests then wait for the next reply.
+    /// so offers, capabilities and report requests then wait for a push or the next reply.
     fn reply(&mut self, message: AgentMessage, offer: &Offer, now: Now, effects: &mut Effects) -> Outbound {
         let AgentMessage { has_status, is_repeated, has_request } = message;
         if !is_repeated {
@@ -73,11 +77,13 @@ impl Session {
             // The agent does not know the server's capabilities yet, or it ignores them. Send them again (AMB-32).
             (_, CertificateRequests::NotServed) => self.announced_requests = None,
             (Err(violation), CertificateRequests::Served) => {
+                self.last_reply.is_exclusive = true;
                 return refuse(Some(self.uid), &MessageRefusal::BadRequest(effects.violation.insert(violation)));
             }
         }
         let trigger = if is_repeated { OfferTrigger::ReplyToRetransmission } else { OfferTrigger::Reply };
         if let Some(message) = self.dequeue(trigger, now, effects) {
+            self.last_reply.is_exclusive = true;
             return message;
         }
         let previous = self.last_reply;
@@ -90,7 +96,7 @@ impl Session {
         let capabilities = previous.capabilities | self.due_capabilities(offer.certificate_requests);
         let flags = previous.flags | self.due_report_flags(now);
         let has_offer = PerKind::from_fn(|kind| offers[kind].is_some());
-        self.last_reply = LastReply { flags, capabilities, has_offer, is_repeated };
+        self.last_reply = LastReply { flags, capabilities, has_offer, is_repeated, is_exclusive: false };
         ServerMessageFields { offers, flags, capabilities, new_uid: None }.encode(self.uid)
     }
 
@@ -102,10 +108,10 @@ impl Session {
         }
     }
 
-    /// Returns whether one-time messages wait for [`Self::push`] or a reply.
+    /// Returns whether the last reply had to omit what may be due. Call [`Self::push`] in that case.
     #[must_use]
-    pub fn has_queued_messages(&self) -> bool {
-        self.queue.as_ref().is_some_and(|queue| !queue.waiting.is_empty())
+    pub fn needs_push_after_reply(&self) -> bool {
+        self.last_reply.is_exclusive
     }
 
     /// Records the decision about the agent's last certificate request. It replaces earlier decisions.

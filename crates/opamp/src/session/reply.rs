@@ -118,6 +118,8 @@ pub(super) struct LastReply {
     pub(super) has_offer: PerKind<bool>,
     /// It answered a retransmission, so it may lack an offer that is due in the next reply.
     pub(super) is_repeated: bool,
+    /// It was an error or a one-time message, which excludes all other content.
+    pub(super) is_exclusive: bool,
 }
 
 /// The content of a message besides the instance UID. The default is a plain acknowledgement (S2A-01).
