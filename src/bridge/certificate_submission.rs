@@ -84,7 +84,7 @@ impl Bridge {
         }
         if is_connected == Some(true) {
             let failures = submission.failures.saturating_add(1);
-            self.submission_queue.submit(CertificateSubmission { failures, ..submission }, now().instant);
+            self.queue_request(CertificateSubmission { failures, ..submission });
         }
     }
 }

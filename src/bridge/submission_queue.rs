@@ -8,7 +8,7 @@ use std::{
 
 use futures::future::BoxFuture;
 use jiff::Timestamp;
-use opamp::{InstanceUid, time::retry_delay};
+use opamp::{InstanceUid, shares::ShareUsage, time::retry_delay};
 use opamp_server::now;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::timeout_at};
@@ -70,7 +70,8 @@ pub struct SubmissionQueue {
 #[derive(Default)]
 struct CertificateRequestQueue {
     of_agents: HashMap<InstanceUid, (Instant, CertificateSubmission)>,
-    bytes: usize,
+    /// The size of the requests of each namespace.
+    bytes: HashMap<String, usize>,
     /// For each fleet, by namespace and name, the number of the last turn in which one of its requests was taken.
     turns: HashMap<String, HashMap<String, u64>>,
     last_turn: u64,
@@ -79,7 +80,8 @@ struct CertificateRequestQueue {
 impl CertificateRequestQueue {
     fn take(&mut self, agent: InstanceUid) -> Option<CertificateSubmission> {
         let (_, submission) = self.of_agents.remove(&agent)?;
-        self.bytes -= submission.request.pem().len();
+        *self.bytes.get_mut(&submission.holder.namespace)? -= submission.request.pem().len();
+        self.bytes.retain(|_, bytes| *bytes > 0);
         Some(submission)
     }
 
@@ -106,7 +108,7 @@ impl CertificateRequestQueue {
 
 impl SubmissionQueue {
     /// Adds a request to the queue. It replaces an earlier request of the same agent. After failures, it has to wait.
-    /// Returns `false` if the queue is full.
+    /// Returns `false` if the queue is full, or if the namespace has used up its share.
     pub fn submit(&self, submission: CertificateSubmission, now: Instant) -> bool {
         let delay = match submission.failures {
             0 => Duration::ZERO,
@@ -119,11 +121,14 @@ impl SubmissionQueue {
             return true;
         }
         waiting.take(agent);
-        let bytes = waiting.bytes + submission.request.pem().len();
-        if bytes > MAX_QUEUE_BYTES {
+        let (namespace, size) = (&submission.holder.namespace, submission.request.pem().len());
+        let used = waiting.bytes.get(namespace).copied().unwrap_or_default();
+        let free = MAX_QUEUE_BYTES - waiting.bytes.values().sum::<usize>();
+        let share = ShareUsage { client: used, namespace: 0 };
+        if size > free || !share.may_grow(free) {
             return false;
         }
-        waiting.bytes = bytes;
+        waiting.bytes.insert(namespace.clone(), used + size);
         waiting.of_agents.insert(agent, (now + delay, submission));
         drop(waiting);
         self.changed.notify_one();
@@ -172,7 +177,7 @@ mod tests {
         }
         assert_eq!(queue.next().await.request, latest.request);
         let waiting = queue.waiting.lock();
-        assert_eq!((waiting.of_agents.len(), waiting.bytes), (0, 0));
+        assert_eq!((waiting.of_agents.len(), waiting.bytes.len()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]
@@ -219,12 +224,22 @@ mod tests {
     }
 
     #[test]
+    fn one_namespace_cannot_fill_the_certificate_request_queue() {
+        let (queue, mut submission) = (SubmissionQueue::default(), submission(InstanceUid::generate(), 0));
+        queue.waiting.lock().bytes.insert("telemetry".into(), MAX_QUEUE_BYTES / 100 * 91);
+        assert!(!queue.submit(submission.clone(), now().instant));
+        submission.holder.namespace = "other".into();
+        assert!(queue.submit(submission, now().instant));
+    }
+
+    #[test]
     fn certificate_request_queue_is_limited_in_bytes() {
         let queue = SubmissionQueue::default();
         let submission = submission(InstanceUid::generate(), 0);
-        queue.waiting.lock().bytes = MAX_QUEUE_BYTES - submission.request.pem().len() + 1;
+        let rest = MAX_QUEUE_BYTES - submission.request.pem().len();
+        queue.waiting.lock().bytes.insert("other".into(), rest + 1);
         assert!(!queue.submit(submission.clone(), now().instant));
-        queue.waiting.lock().bytes -= 1;
+        queue.waiting.lock().bytes.insert("other".into(), rest);
         assert!(queue.submit(submission, now().instant));
     }
 }
