@@ -29,7 +29,10 @@ use super::{
     writer::WriterContext,
 };
 use crate::{
-    api::{FIELD_MANAGER, agent::Agent},
+    api::{
+        FIELD_MANAGER,
+        agent::{Access, Agent},
+    },
     kubernetes::RequestError,
 };
 
@@ -200,19 +203,27 @@ impl AgentWrite<'_> {
             let stored = self.send_write("Labels", api.patch(&name, &parameters, &Patch::Merge(patch))).await?;
             self.object.update(stored, view.record.description.as_ref());
         }
-        self.delete_replaced_object(&name).await;
+        if let Err(failure) = self.delete_replaced_object(&name).await {
+            debug!(uid = %self.uid, %failure, "cannot delete the previous Agent object; leaving it to the leader");
+        }
         Ok(self.finish(view))
     }
 
-    /// Deletes the object in the previous namespace, unless it was created again. A failure is not retried, because the
-    /// leader deletes the object with the lower epoch.
-    async fn delete_replaced_object(&mut self, name: &str) {
-        let Some(replaced) = self.object.replaced.take() else { return };
-        let preconditions = Preconditions { uid: Some(replaced.object_uid.to_string()), resource_version: None };
-        let parameters = DeleteParams::default().preconditions(preconditions);
-        if let Err(failure) = self.send_write("Delete", self.api(&replaced.namespace).delete(name, &parameters)).await {
-            debug!(uid = %self.uid, namespace = &*replaced.namespace, %failure, "cannot delete the previous Agent object; the leader will delete it");
+    /// Deletes the object in the previous namespace, unless it was created again or a user has just denied or revoked
+    /// the agent there.
+    async fn delete_replaced_object(&mut self, name: &str) -> Result<()> {
+        let Some(replaced) = self.object.replaced.take() else { return Ok(()) };
+        let api = self.api(&replaced.namespace);
+        let DynamicObject { metadata, data, .. } = self.send("Get", api.get(name)).await?;
+        let access = &data["spec"]["access"];
+        if access.is_null() || *access == json!(Access::Approved) {
+            let preconditions = Preconditions {
+                uid: Some(replaced.object_uid.to_string()),
+                resource_version: metadata.resource_version,
+            };
+            self.send_write("Delete", api.delete(name, &DeleteParams::default().preconditions(preconditions))).await?;
         }
+        Ok(())
     }
 
     /// Ends the write. If the agent is disconnected, the leader owns the object from now on, until the next claim.

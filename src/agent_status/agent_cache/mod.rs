@@ -84,14 +84,16 @@ impl AgentCache {
     fn apply_event(&self, part: &WatchNamespace, event: Event<ObservedAgent>) {
         let (changes, synced) = {
             let mut state = self.shared.state.write();
-            (state.apply(part, event), state.agents.is_complete())
+            let changes = state.apply(part, event);
+            // Keep the lock, so that a reader sees either a revoked object or its deletion.
+            let deleted = changes.iter().filter(|it| it.after.is_none()).filter_map(|it| it.before.as_ref());
+            deleted.for_each(|agent| self.deleted_revoked_agents().record_deletion(agent, Timestamp::now()));
+            (changes, state.agents.is_complete())
         };
         self.shared.synced.send_if_modified(|was| std::mem::replace(was, synced) != synced);
         if changes.is_empty() {
             return;
         }
-        let deleted = changes.iter().filter(|it| it.after.is_none()).filter_map(|it| it.before.as_ref());
-        deleted.for_each(|agent| self.deleted_revoked_agents().record_deletion(agent, Timestamp::now()));
         self.shared.generation.send_modify(|generation| *generation += 1);
         for change in changes {
             // An error means that there is no receiver.
@@ -112,7 +114,8 @@ impl AgentCache {
         self.shared.state.read().agents.iter().map(|(_, summary)| Arc::clone(summary)).collect()
     }
 
-    /// Returns the agents that were revoked when their objects were deleted, if that was a short time ago.
+    /// Returns the agents that were revoked when their objects were deleted, if that was a short time ago. Drop the
+    /// guard before you read the cache again, to avoid a deadlock.
     pub fn deleted_revoked_agents(&self) -> MutexGuard<'_, DeletedRevokedAgents> {
         self.shared.deleted_revoked_agents.lock()
     }

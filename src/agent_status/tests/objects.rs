@@ -191,7 +191,10 @@ async fn move_creates_and_claims_the_new_object_before_deleting_the_old_one() {
         view.record.offers[OfferKind::RemoteConfig].failed = None;
     });
     bench.wait_until_written().await;
-    assert_eq!(bench.server.requests(), ["POST telemetry", "PATCH telemetry status", "DELETE opamp-system"]);
+    assert_eq!(
+        bench.server.requests(),
+        ["POST telemetry", "PATCH telemetry status", "GET opamp-system", "DELETE opamp-system"]
+    );
     assert_eq!(bench.epoch("telemetry", agent(1)), 2, "one more than the old one's");
     let failed = bench.status("telemetry", agent(1)).remote_config.and_then(|config| config.failed);
     assert_eq!(failed.map(|failed| failed.error).as_deref(), Some("bad"), "the new object keeps the status");
@@ -207,7 +210,7 @@ async fn restarted_operator_moves_object_from_another_namespace() {
     bench.wait_until_written().await;
     assert_eq!(
         bench.server.requests(),
-        ["GET opamp-system", "POST telemetry", "PATCH telemetry status", "DELETE opamp-system"]
+        ["GET opamp-system", "POST telemetry", "PATCH telemetry status", "GET opamp-system", "DELETE opamp-system"]
     );
     assert_eq!(bench.epoch("telemetry", agent(1)), 7);
 }
@@ -222,7 +225,14 @@ async fn interrupted_move_is_completed_after_a_restart() {
     bench.wait_until_written().await;
     assert_eq!(
         bench.server.requests(),
-        ["GET opamp-system", "POST telemetry", "GET telemetry", "PATCH telemetry status", "DELETE opamp-system"]
+        [
+            "GET opamp-system",
+            "POST telemetry",
+            "GET telemetry",
+            "PATCH telemetry status",
+            "GET opamp-system",
+            "DELETE opamp-system"
+        ]
     );
     assert_eq!(bench.epoch("telemetry", agent(1)), 7, "the leader deletes the object of the lower epoch");
     let attributes = bench.status("telemetry", agent(1)).attributes.expect("attributes");
@@ -261,4 +271,17 @@ async fn rejected_object_is_retried_only_while_the_agent_is_connected() {
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["POST telemetry"]);
     assert_eq!(bench.calls(), [ViewsCall::Finished { claim_number: 1 }]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn move_keeps_the_old_object_if_a_user_has_just_excluded_the_agent() {
+    for (access, is_kept) in [("Denied", true), ("Revoked", true), ("Approved", false)] {
+        let (bench, name) = (TestWriter::empty(), agent(1).to_string());
+        bench.change(agent(1), |_| {});
+        bench.wait_until_written().await;
+        bench.server.modify("telemetry", &name, &json!({"spec": {"access": access}}));
+        bench.change(agent(1), |view| view.namespace = "shop".into());
+        bench.wait_until_written().await;
+        assert_eq!(bench.server.object("telemetry", &name).is_some(), is_kept, "{access}");
+    }
 }
