@@ -17,7 +17,7 @@ const BRIEF_STAY_RETENTION: Duration = Duration::from_secs(60);
 const BRIEF_STAY: SignedDuration = SignedDuration::from_mins(10);
 
 /// How long an object is kept.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum RetentionPeriod {
     /// For this long after the agent was last connected.
     For(Duration),
@@ -52,7 +52,11 @@ pub fn is_expired(agent: &AgentSummary, fleet: impl FnOnce(&AgentSummary) -> Ret
 pub fn shortened_near_limit(agent: &AgentSummary, period: RetentionPeriod) -> RetentionPeriod {
     let stay =
         disconnected_at(agent).zip(agent.created).map(|(disconnected, created)| disconnected.duration_since(created));
-    if stay.is_some_and(|stay| stay < BRIEF_STAY) { RetentionPeriod::For(BRIEF_STAY_RETENTION) } else { period }
+    if stay.is_some_and(|stay| stay < BRIEF_STAY) {
+        period.min(RetentionPeriod::For(BRIEF_STAY_RETENTION))
+    } else {
+        period
+    }
 }
 
 /// Returns when the agent disconnected, or `None` if it is connected. If no session has ever claimed the object, the
@@ -161,6 +165,8 @@ mod tests {
         ] {
             let agents = AgentCache::with_agents([agent("telemetry", Some("edge"), &connected(status, left))]).all();
             assert_eq!(shortened_near_limit(&agents[0], RetentionPeriod::Always), expected, "{case}");
+            let shorter = RetentionPeriod::For(Duration::from_secs(5));
+            assert_eq!(shortened_near_limit(&agents[0], shorter), shorter, "{case}");
         }
     }
 
