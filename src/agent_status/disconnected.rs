@@ -8,6 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use opamp::{capabilities::CapabilitySet, messages::AgentCapabilities as Capability, reports::AgentRecord};
 
 use super::{
+    agent_summary::AccessDenial,
     agent_view::UnmatchedCause,
     conditions::{self, known_reason, offer_result},
     encoding::{self, DENIED_MESSAGE, REVOKED_MESSAGE},
@@ -61,15 +62,6 @@ fn without_fleet(status: &AgentStatus, mut changes: Vec<(AgentReason, String)>, 
     AgentStatus { fleet: None, last_fleet, conditions: update_conditions(status, &changes, now), ..status.clone() }
 }
 
-/// The ways in which a user can exclude an agent.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum AccessDenial {
-    /// `spec.access` is `Denied`.
-    Denied,
-    /// `spec.access` is `Revoked`.
-    Revoked,
-}
-
 /// Returns the status of an agent whose fleet requires a user's approval. `command` gives this approval.
 #[must_use]
 pub fn pending(status: &AgentStatus, command: &str, now: Timestamp) -> AgentStatus {
@@ -109,8 +101,8 @@ pub fn with_effective_config_detail(mut status: AgentStatus, detail: EffectiveCo
 
 /// Returns the result of the fleet's last offer, as far as the status shows it.
 fn config_applied(status: &AgentStatus, fleet_uid: &str) -> (AgentReason, String) {
-    let able = |capability: &str| status.capabilities.iter().any(|name| name == capability);
-    if !able("AcceptsRemoteConfig") {
+    let has_capability = |capability: &str| status.capabilities.iter().any(|name| name == capability);
+    if !has_capability("AcceptsRemoteConfig") {
         return (AgentReason::Unsupported, "the agent does not accept remote configuration".into());
     }
     if status.revision.as_ref().is_none_or(|revision| revision.fleet_uid != fleet_uid) {
@@ -118,7 +110,7 @@ fn config_applied(status: &AgentStatus, fleet_uid: &str) -> (AgentReason, String
     }
     let offered = status.remote_config.as_ref().and_then(|config| encoding::parse_hex(config.offered.as_deref()?));
     let Some(offered) = offered else { return (AgentReason::NothingToApply, String::new()) };
-    let reports = if able("ReportsRemoteConfig") { Capability::ReportsRemoteConfig as u64 } else { 0 };
+    let reports = if has_capability("ReportsRemoteConfig") { Capability::ReportsRemoteConfig as u64 } else { 0 };
     let record = AgentRecord { capabilities: CapabilitySet::from_bits(reports), ..record_from_status(status) };
     offer_result(&record, &offered)
 }

@@ -1,4 +1,4 @@
-//! Decides when the object of a disconnected agent is deleted, and which of two objects of the same agent.
+//! Decides when the object of a disconnected agent is deleted, and which object is kept if an agent has two.
 
 use std::{sync::Arc, time::Duration};
 

@@ -40,8 +40,8 @@ pub struct AgentAssignment {
     in_status: Option<Arc<Assignment>>,
     /// Since when the status does not show a change because the assignment will probably change again soon.
     debounced_since: Option<Instant>,
-    /// The epoch that this replica no longer waits for.
-    skipped_epoch: i64,
+    /// The epoch of the fleet that this replica no longer waits for.
+    skipped_fleet_epoch: i64,
     /// Previous states of fleets with secrets. The agent may still quote these secrets in an error message.
     pub previous_fleets: Vec<Arc<FleetEntry>>,
 }
@@ -93,7 +93,7 @@ impl AgentAssignment {
             self.keep_previous_fleet(fleet);
         }
         *self = Self {
-            skipped_epoch: self.skipped_epoch,
+            skipped_fleet_epoch: self.skipped_fleet_epoch,
             previous_fleets: std::mem::take(&mut self.previous_fleets),
             ..Self::default()
         };
@@ -145,7 +145,7 @@ impl AgentAssignment {
             }
         }
         if let Some(last_offered) = lag {
-            self.skipped_epoch = last_offered.epoch;
+            self.skipped_fleet_epoch = last_offered.epoch;
         }
         self.debounced_since = None;
         // Replace the value even if both show the same, so that the previous state of the fleet is released.
@@ -180,7 +180,7 @@ impl AgentAssignment {
         self.assigned().is_some_and(|(fleet, epoch, _)| {
             *fleet.uid == *last_offered.fleet_uid
                 && epoch < last_offered.epoch
-                && self.skipped_epoch < last_offered.epoch
+                && self.skipped_fleet_epoch < last_offered.epoch
         })
     }
 

@@ -9,7 +9,7 @@ use opamp::{
 use opamp_server::CloseReason;
 
 use super::connections::Detachment;
-use crate::agent_status::agent_summary::Acceptance;
+use crate::agent_status::agent_summary::AccessDenial;
 
 /// Retry delay for an agent without access. Its connection stays open, because the agent would otherwise reconnect at
 /// once.
@@ -20,28 +20,11 @@ pub const RETRY_AFTER_OVERLOAD: Duration = Duration::from_secs(30);
 /// Maximum random extra delay, so that not all agents retry at the same time (AMB-44).
 const MAX_RETRY_JITTER: Duration = Duration::from_secs(30);
 
-/// How a user has excluded an agent.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub enum AgentAccessDenial {
-    Denied,
-    Revoked,
-}
-
-impl AgentAccessDenial {
-    /// Returns the acceptance that the agent's status shows.
-    pub fn acceptance(self) -> Acceptance {
-        match self {
-            Self::Denied => Acceptance::Denied,
-            Self::Revoked => Acceptance::Revoked,
-        }
-    }
-}
-
 /// Why an agent is disconnected.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum DisconnectReason {
     /// A user has denied or revoked the agent.
-    AccessDenied(AgentAccessDenial),
+    AccessDenied(AccessDenial),
     /// The credential of the connection is no longer valid.
     CredentialInvalid,
     /// No fleet accepts the agent's identity any more.
@@ -56,8 +39,8 @@ impl DisconnectReason {
     /// Returns the reason as one fixed word for the audit line, and as a text for the agent.
     pub fn texts(self) -> (&'static str, &'static str) {
         match self {
-            Self::AccessDenied(AgentAccessDenial::Denied) => ("Denied", "this agent has been denied"),
-            Self::AccessDenied(AgentAccessDenial::Revoked) => ("Revoked", "this agent has been revoked"),
+            Self::AccessDenied(AccessDenial::Denied) => ("Denied", "this agent has been denied"),
+            Self::AccessDenied(AccessDenial::Revoked) => ("Revoked", "this agent has been revoked"),
             Self::CredentialInvalid => ("CredentialInvalid", "the credential is no longer valid"),
             Self::NotAdmitted => ("NotAdmitted", "no fleet admits this identity"),
             Self::NotAGateway => {

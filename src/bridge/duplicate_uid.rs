@@ -59,7 +59,7 @@ impl RenamedUids {
         self.assigned.insert(to, AssignedUid { previous, at: now, sender });
     }
 
-    /// Returns the instance UID that the client has got but does not use yet.
+    /// Returns the instance UID that the client has received but does not use yet.
     pub fn pending_uid(&self, sender: &DuplicateUidSender) -> Option<InstanceUid> {
         self.pending.get(sender).copied()
     }
@@ -74,7 +74,7 @@ impl RenamedUids {
     /// Stops repeating an assigned instance UID.
     pub fn confirm_use(&mut self, new_uid: InstanceUid) {
         let sender = self.assigned.get_mut(&new_uid).and_then(|assigned| assigned.sender.take());
-        // The client may have got another instance UID since.
+        // The client may have received another instance UID since.
         if let Some(sender) = sender.filter(|sender| self.pending.get(sender) == Some(&new_uid)) {
             self.pending.remove(&sender);
         }

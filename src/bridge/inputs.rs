@@ -51,7 +51,7 @@ pub struct AgentInputs<'a> {
     pub certificates: Vec<Arc<AgentCertificate>>,
     pub are_certificates_synced: bool,
     /// Those principals of the agent's client and of the message's sender whose credentials are no longer valid.
-    pub invalid: Vec<Arc<Principal>>,
+    pub invalid_principals: Vec<Arc<Principal>>,
     /// Whether the agent's client has so many sessions that the objects of other clients come first.
     pub has_many_sessions: bool,
     pub now: Now,

@@ -71,7 +71,7 @@ impl Bridge {
             objects: self.parts.agent_cache.get(&uid),
             are_certificates_synced: self.parts.certificates.is_synced(),
             certificates: self.parts.certificates.of_agent(&uid),
-            invalid: principals,
+            invalid_principals: principals,
             has_many_sessions: self.sessions.has_many_sessions(share_key),
             now,
         }

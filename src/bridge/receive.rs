@@ -197,7 +197,7 @@ impl Bridge {
     }
 
     /// Tells the client to use another instance UID, because this one belongs to another agent. If the connection
-    /// already carried this instance UID and has not got a new one, it is an older connection that the agent has left.
+    /// already carried this instance UID and was not given a new one, it is an older connection that the agent has left.
     fn assign_new_uid(
         &self,
         client: &AgentClient,

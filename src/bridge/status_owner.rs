@@ -6,6 +6,10 @@
 //! 1. A new session takes the status.
 //! 2. The older session pings its agent. If the agent answers, the older session takes the status back.
 //! 3. The newer session then knows that its client is another agent, and gives it a new instance UID.
+//!
+//! To take the status, a session increases its **claim number**, which exists only in this process. For each new number,
+//! the writer increases the **epoch** in `status.connection` once. If it later reads a higher epoch from another replica,
+//! it reports the claim number as overwritten. The epoch in `status.revision` is unrelated: it orders a fleet's revisions.
 
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},

@@ -116,6 +116,26 @@ pub enum Acceptance {
     Revoked,
 }
 
+/// How a user has excluded an agent.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum AccessDenial {
+    /// `spec.access` is `Denied`.
+    Denied,
+    /// `spec.access` is `Revoked`.
+    Revoked,
+}
+
+impl AccessDenial {
+    /// Returns the acceptance that the agent's status shows.
+    #[must_use]
+    pub fn acceptance(self) -> Acceptance {
+        match self {
+            Self::Denied => Acceptance::Denied,
+            Self::Revoked => Acceptance::Revoked,
+        }
+    }
+}
+
 /// The state of an agent's connection settings, as hashes.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ConnectionSettingsSummary {

@@ -22,14 +22,13 @@ use super::{
     client::AgentClient,
     connection_settings::AgentSettings,
     deadlines::advance_timer,
-    disconnect::AgentAccessDenial,
     effective_config::EffectiveConfigState,
     pending_approvals::ApprovalWait,
     status_owner::{RemoteSession, StatusOwner, StatusOwnership},
 };
 use crate::{
     agent_status::{
-        agent_summary::{Acceptance, AgentSummary, RevisionSummary},
+        agent_summary::{Acceptance, AccessDenial, AgentSummary, RevisionSummary},
         retention::valid_object,
     },
     authentication::{audit::AccessOutcome, principal::Principal},
@@ -72,7 +71,7 @@ pub struct AgentState {
     /// The last audit line about the current client: its outcome, and a digest of its fleet.
     pub last_audited: Option<(AccessOutcome, u32)>,
     /// Set while a user has denied or revoked the agent.
-    pub denial: Option<AgentAccessDenial>,
+    pub denial: Option<AccessDenial>,
     /// Until then, another replica may still report that it serves the agent with this instance UID.
     pub suspended_until: Option<Instant>,
     /// Whether the agent's fleet admits it, or requires an approval first.
@@ -158,7 +157,7 @@ impl AgentState {
 
     /// Returns whether the agent is admitted.
     pub fn acceptance(&self) -> Acceptance {
-        self.denial.map_or(self.fleet_acceptance, AgentAccessDenial::acceptance)
+        self.denial.map_or(self.fleet_acceptance, AccessDenial::acceptance)
     }
 
     /// Returns the agent's fleet if the agent is admitted.

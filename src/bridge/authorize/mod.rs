@@ -9,12 +9,9 @@ use std::{sync::Arc, time::Duration};
 use jiff::{SignedDuration, Timestamp};
 use opamp::InstanceUid;
 
-use super::{
-    disconnect::{AgentAccessDenial, DisconnectReason},
-    status_owner::is_written_by,
-};
+use super::{disconnect::DisconnectReason, status_owner::is_written_by};
 use crate::{
-    agent_status::agent_summary::{Acceptance, AgentSummary},
+    agent_status::agent_summary::{Acceptance, AccessDenial, AgentSummary},
     api::{agent::Access, enrollment::Approval, identity::Identity},
     authentication::principal::Principal,
     fleets::{EnrollingClient, FleetEntry, FleetSnapshot},
@@ -146,13 +143,13 @@ pub fn access_denial(
     objects: &[Arc<AgentSummary>],
     own_namespace: &str,
     fleets: &FleetSnapshot,
-) -> Option<AgentAccessDenial> {
+) -> Option<AccessDenial> {
     let applies = |object: &AgentSummary| {
         *object.namespace == *own_namespace || object.epoch() > 0 || fleets.admits_in(&object.namespace, client)
     };
     let decision = |object: &AgentSummary| match object.access {
-        Some(Access::Denied) => Some(AgentAccessDenial::Denied),
-        Some(Access::Revoked) => Some(AgentAccessDenial::Revoked),
+        Some(Access::Denied) => Some(AccessDenial::Denied),
+        Some(Access::Revoked) => Some(AccessDenial::Revoked),
         Some(Access::Approved) | None => None,
     };
     objects.iter().filter(|object| applies(object)).filter_map(|object| decision(object)).max()

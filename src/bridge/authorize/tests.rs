@@ -145,9 +145,9 @@ fn with_token() -> Object {
 const ADMITTED: Result<(), AuthorizationError> = Ok(());
 const NOT_ADMITTED: Result<(), AuthorizationError> = Err(AuthorizationError::NoAccess(DisconnectReason::NotAdmitted));
 const DENIED: Result<(), AuthorizationError> =
-    Err(AuthorizationError::NoAccess(DisconnectReason::AccessDenied(AgentAccessDenial::Denied)));
+    Err(AuthorizationError::NoAccess(DisconnectReason::AccessDenied(AccessDenial::Denied)));
 const REVOKED: Result<(), AuthorizationError> =
-    Err(AuthorizationError::NoAccess(DisconnectReason::AccessDenied(AgentAccessDenial::Revoked)));
+    Err(AuthorizationError::NoAccess(DisconnectReason::AccessDenied(AccessDenial::Revoked)));
 const OTHERS: Result<(), AuthorizationError> = Err(AuthorizationError::UidTaken(UidConflict::OtherIdentity));
 const CERTIFIED: Result<(), AuthorizationError> = Err(AuthorizationError::UidTaken(UidConflict::CertificateInUse));
 

@@ -70,12 +70,12 @@ impl AgentUpdate<'_> {
         objects: &[Arc<AgentSummary>],
     ) -> Result<(), AuthorizationError> {
         let inputs = self.inputs;
-        if inputs.invalid.contains(principal) {
+        if inputs.invalid_principals.contains(principal) {
             return Err(AuthorizationError::NoAccess(DisconnectReason::CredentialInvalid));
         }
         let mut principals = [principal].into_iter().chain(current);
         let is_certificate_valid = match principals.find(|it| it.identity.issued_to() == Some(self.uid)) {
-            Some(own) => !inputs.invalid.contains(own),
+            Some(own) => !inputs.invalid_principals.contains(own),
             None => !objects.iter().any(|object| object.epoch() > 0 && inputs.is_certificate_revoked(object)),
         };
         let request = AuthorizationRequest {
@@ -157,7 +157,7 @@ impl AgentUpdate<'_> {
     /// its credential is no longer valid.
     pub fn enforce_access(&mut self) {
         let Some(principal) = self.state.principal().cloned() else { return };
-        let AgentInputs { objects, settings, fleets, invalid, .. } = self.inputs;
+        let AgentInputs { objects, settings, fleets, invalid_principals, .. } = self.inputs;
         let denial = access_denial(principal.as_ref().into(), objects, &settings.own_namespace, fleets);
         if mem::replace(&mut self.state.denial, denial) != denial {
             self.write(Urgency::Configuration);
@@ -166,7 +166,7 @@ impl AgentUpdate<'_> {
             self.disconnect(DisconnectReason::AccessDenied(denial));
         } else if self.state.object.as_ref().is_some_and(|object| self.is_replaced_elsewhere(object)) {
             self.disconnect(DisconnectReason::Superseded);
-        } else if invalid.contains(&principal) {
+        } else if invalid_principals.contains(&principal) {
             self.disconnect(DisconnectReason::CredentialInvalid);
         }
     }

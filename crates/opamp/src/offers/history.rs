@@ -132,6 +132,7 @@ impl OfferHistory {
         is_due
     }
 
+    /// Decides in three steps: does the agent have the offer, is the offer new, and may the server repeat it?
     fn is_due(&self, target: &OfferTarget<'_>, trigger: OfferTrigger, now: Now) -> Result<bool, FailedOffer> {
         let known = self.known_hash(target);
         let failed = target.status.failed.as_ref().map(|failed| failed.hash.as_slice());
@@ -140,21 +141,24 @@ impl OfferHistory {
             return Ok(false);
         }
         let reports = target.capabilities.has(target.rules.reported_with);
-        let is_silent = !reports && known.is_none_or(<[u8]>::is_empty);
+        let never_reports = !reports && known.is_none_or(<[u8]>::is_empty);
         let is_requested = self.request == Some(OfferRequest::Current);
-        let is_missing = is_requested || trigger == OfferTrigger::ReplyToStatus;
-        if is_silent && !is_missing && self.delivered == Some(target.hash) {
+        let agent_lacks_offer = is_requested || trigger == OfferTrigger::ReplyToStatus;
+        if never_reports && !agent_lacks_offer && self.delivered == Some(target.hash) {
             return Ok(false);
         }
         let Some(sent) = self.sent else { return Ok(true) };
         sent.check_refusal(if is_requested { OfferTrigger::Reply } else { trigger }, known.unwrap_or_default(), now)?;
         let (may_be_lost, is_retry_due) = (sent.may_be_lost(), sent.is_retry_due(now));
-        Ok(match (target.rules.delivery, if is_missing { OfferTrigger::ReplyToStatus } else { trigger }) {
+        Ok(match (target.rules.delivery, if agent_lacks_offer { OfferTrigger::ReplyToStatus } else { trigger }) {
+            // The offer has arrived. Repeat it only if a promised report is overdue.
             (OfferDelivery::EachSession, OfferTrigger::Reply | OfferTrigger::Push) if sent.is_of_this_session() => {
                 trigger == OfferTrigger::Reply && reports && known.is_some() && is_retry_due
             }
+            // A new session, a retransmission or another reported hash suggests that the offer was lost.
             (OfferDelivery::EachSession, _) | (_, OfferTrigger::ReplyToStatus) => may_be_lost || is_retry_due,
-            (OfferDelivery::Once, OfferTrigger::Reply) if is_silent => may_be_lost && !sent.is_of_this_session(),
+            // Repeat the offer if its session ended before the agent confirmed it.
+            (OfferDelivery::Once, OfferTrigger::Reply) if never_reports => may_be_lost && !sent.is_of_this_session(),
             // The agent's report may still be in transit.
             (OfferDelivery::Once, OfferTrigger::Reply) => is_retry_due,
             (OfferDelivery::Once, OfferTrigger::ReplyToRetransmission) => may_be_lost,

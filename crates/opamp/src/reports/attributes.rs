@@ -18,8 +18,7 @@ const KEY_LIMIT: usize = 256;
 /// Maximum number of stored attributes. Identifying attributes take precedence.
 const KEYS_LIMIT: usize = 64;
 
-/// Agent attributes as text: strings stay as they are, other types become JSON. Their size is limited on receipt (rules
-/// 4.10).
+/// Agent attributes as text: strings stay as they are, other types become JSON. Their size is limited on receipt.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Attributes {
     /// Attributes that identify the agent in its telemetry.

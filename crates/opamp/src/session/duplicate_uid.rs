@@ -39,7 +39,7 @@ pub(super) enum CandidateStatus {
     Pending { until: Instant },
     /// Another agent, which polls. It gets a new instance UID with its next reply.
     Duplicate,
-    /// Another agent, which has got this new instance UID.
+    /// Another agent, which has received this new instance UID.
     Reidentified { to: InstanceUid },
 }
 

@@ -8,9 +8,7 @@ use opamp::InstanceUid;
 
 use crate::{
     agent_status::{
-        disconnected::{self, AccessDenial},
-        encoding::approval_command,
-        from_status::record_from_status,
+        agent_summary::AccessDenial, disconnected, encoding::approval_command, from_status::record_from_status,
     },
     api::{
         agent::{Access, Agent, AgentStatus},

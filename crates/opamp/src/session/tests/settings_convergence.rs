@@ -19,8 +19,8 @@ enum ClientBehaviour {
 /// How the client numbers its messages after it connects with new settings.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Counter {
-    GoesOn,
-    BeginsAnew,
+    Continues,
+    Restarts,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -168,7 +168,7 @@ impl World {
             let _ = self.harness.receive(self.channel, say(self.number).capable(ACCEPTS_SETTINGS).goodbye());
             self.number += 1;
         }
-        if self.counter == Counter::BeginsAnew {
+        if self.counter == Counter::Restarts {
             self.number = 0;
         }
         self.reconnect();
@@ -190,7 +190,7 @@ proptest! {
     fn agent_without_settings_status_converges_after_few_offers(
         channel in prop_oneof![Just(socket(1)), Just(HTTP)],
         manners in prop_oneof![Just(ClientBehaviour::Polite), Just(ClientBehaviour::Rude)],
-        counter in prop_oneof![Just(Counter::GoesOn), Just(Counter::BeginsAnew)],
+        counter in prop_oneof![Just(Counter::Continues), Just(Counter::Restarts)],
         events in vec(event(), 0..60),
     ) {
         let restarts = events.iter().filter(|event| matches!(event, Event::ServerRestart)).count();
