@@ -91,19 +91,22 @@ impl Replica {
         Self::start(ApiServer::default(), ("opamp-operator-0", "first"), fleets, max_sessions)
     }
 
+    fn settings(owner: HolderIdentity, max_sessions: usize) -> BridgeSettings {
+        BridgeSettings {
+            own_namespace: OWN.into(),
+            owner,
+            max_pending: 500,
+            max_sessions,
+            http_silence: Duration::from_secs(300),
+        }
+    }
+
     fn start(server: ApiServer, owner: (&str, &str), fleets: Vec<FleetEntry>, max_sessions: usize) -> Self {
         let owner = HolderIdentity::new(owner.0, owner.1);
         let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered };
         let fleet_cache = FleetCache::fixed(fleets.into_iter().map(Arc::new).collect(), policy);
         let index = AgentCache::with_agents(server.list());
         let writer = StatusWriter::new(owner.clone(), OWN, WriterLimits::default(), WriterMetrics::default());
-        let settings = BridgeSettings {
-            own_namespace: OWN.into(),
-            owner,
-            max_pending: 500,
-            max_sessions,
-            http_silence: Duration::from_secs(300),
-        };
         let credentials = Arc::new(FakeCredentials::default());
         let texts = Store::new(Scope::All, writer.requests());
         let certificates = CertificateCache::new(&Scope::All);
@@ -119,7 +122,7 @@ impl Replica {
             requests: Arc::clone(&requests) as Arc<dyn SubmitCertificateRequest>,
             listener: Arc::<ServerCertificate>::clone(&listener),
         };
-        let bridge = Bridge::new(settings, dependencies, SessionMetrics::default());
+        let bridge = Bridge::new(Self::settings(owner, max_sessions), dependencies, SessionMetrics::default());
         let stop = CancellationToken::new();
         tokio::spawn(Arc::clone(&bridge).run(stop.clone()));
         let views = Arc::clone(&bridge) as Arc<dyn AgentViews>;
