@@ -112,13 +112,15 @@ fn compile_files(
             faults.push((FleetReason::RemoteConfigNotFound, format!("RemoteConfig {name} does not exist")));
             continue;
         };
+        specified.push((entry, &spec.files[..]));
         let inspection = inspect(spec, references);
         if let Some((_, message)) = inspection.findings().first() {
             faults.push((FleetReason::RemoteConfigNotReady, format!("RemoteConfig {name}: {message}")));
+            // Drop the files and values now, because they may exceed the size limit.
+            continue;
         }
         let (files, values) = (inspection.files.iter().map(|it| it.file.clone()).collect(), inspection.values);
         entries.push(RevisionEntry { name, selector, template: spec.template, format: spec.format, files, values });
-        specified.push((entry, &spec.files[..]));
         inspected.push((entry, inspection.files));
     }
     faults.extend(find_clashes(&specified).into_iter().map(|message| (FleetReason::FileNameClash, message)));

@@ -1,18 +1,27 @@
 //! Finds components that a collector's configuration uses but does not define.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use opamp::text::shorten;
 use serde_json::Value;
 
 use super::{remote_config::InspectedFile, selector_overlap::are_mutually_exclusive};
 use crate::{
     api::agent_fleet::RemoteConfigEntry,
-    revisions::{revision::quoting, yaml::Quoting},
+    revisions::{
+        revision::quoting,
+        yaml::{self, Quoting},
+    },
 };
 
 /// Maximum number of undefined components that a revision reports.
 const MAX_WARNINGS: usize = 8;
 /// Maximum length of a warning in bytes. Component names can have any length.
 const MAX_WARNING_BYTES: usize = 1_000;
+/// Maximum length of a pipeline's name in a warning, in bytes. Each use of a component has a copy of the name.
+const MAX_PIPELINE_NAME_BYTES: usize = 100;
+/// Maximum number of component IDs that are kept for one section of a file.
+const MAX_DEFINITIONS: usize = 256;
 
 /// A list that uses components, and the top-level sections that may define them.
 type ComponentList = (&'static str, &'static [&'static str]);
@@ -38,15 +47,38 @@ pub struct Warning {
 #[derive(Clone, Debug)]
 pub(crate) enum Components {
     /// A collector configuration. Every component that it uses must be defined.
-    Declared(Value),
+    Declared(ComponentDefinitions),
     /// A file that looks like a collector configuration but is not declared as one. Other files can use its
     /// definitions, but its own uses are not checked.
-    Detected(Value),
+    Detected(ComponentDefinitions),
     /// A template of a collector configuration. It can render anything, so it counts as defining every component. Its
     /// own uses are not checked.
     Template,
     /// No known components.
     None,
+}
+
+/// The IDs of the components that a file defines, by section. `None` counts as defining every component.
+///
+/// The parsed files of a fleet do not fit into memory together, because aliases can expand a small file to megabytes.
+#[derive(Clone, Debug)]
+pub(crate) struct ComponentDefinitions(BTreeMap<&'static str, Option<BTreeSet<String>>>);
+
+impl ComponentDefinitions {
+    pub(crate) fn of(config: &Value) -> Self {
+        let ids = |section: &Value| match section.as_object() {
+            Some(components) => (components.len() <= MAX_DEFINITIONS).then(|| components.keys().cloned().collect()),
+            None if section.as_str().is_some_and(is_expanded_later) => None,
+            None => Some(BTreeSet::new()),
+        };
+        let sections = PIPELINE_LISTS.into_iter().chain([SERVICE_LIST]).flat_map(|(_, sections)| sections);
+        Self(sections.map(|section| (*section, ids(&config[section]))).collect())
+    }
+
+    fn contains(&self, used: &UsedComponent) -> bool {
+        let mut sections = used.list.1.iter().filter_map(|section| self.0.get(section));
+        sections.any(|ids| ids.as_ref().is_none_or(|ids| ids.contains(&used.id)))
+    }
 }
 
 struct UsedComponent {
@@ -62,6 +94,7 @@ fn used_components(config: &Value) -> Vec<UsedComponent> {
     let service = &config["service"];
     let mut lists = vec![(service, SERVICE_LIST, "service".to_owned())];
     for (name, pipeline) in service["pipelines"].as_object().into_iter().flatten() {
+        let name = shorten(name, MAX_PIPELINE_NAME_BYTES);
         lists.extend(PIPELINE_LISTS.map(|list| (pipeline, list, format!("service.pipelines.{name}"))));
     }
     let mut used = Vec::new();
@@ -75,13 +108,6 @@ fn used_components(config: &Value) -> Vec<UsedComponent> {
         }
     }
     used
-}
-
-fn defines(config: &Value, used: &UsedComponent) -> bool {
-    used.list.1.iter().any(|section| match &config[section] {
-        Value::String(text) => is_expanded_later(text),
-        section => section.get(&used.id).is_some(),
-    })
 }
 
 /// Returns whether the collector expands this text at startup, such as `${env:NAME}` or `${file:PATH}`.
@@ -108,16 +134,18 @@ pub(crate) fn find_undefined(entries: &[(&RemoteConfigEntry, &[InspectedFile])])
 fn undefined_in(entry: &RemoteConfigEntry, files: &[InspectedFile], together: &[&Components]) -> Vec<Warning> {
     let is_defined = |used: &UsedComponent| {
         together.iter().any(|components| match components {
-            Components::Declared(config) | Components::Detected(config) => defines(config, used),
+            Components::Declared(defined) | Components::Detected(defined) => defined.contains(used),
             Components::Template => true,
             Components::None => false,
         })
     };
     let mut warnings = Vec::new();
-    for file in files {
-        let Components::Declared(config) = &file.components else { continue };
+    for file in files.iter().filter(|file| matches!(file.components, Components::Declared(_))) {
+        let Ok(Some(config)) = yaml::read(&String::from_utf8_lossy(&file.file.body), Quoting::Forbidden) else {
+            continue;
+        };
         // If an entry's selector contradicts itself, no agent receives the files, so there is nothing to report.
-        let used = used_components(config).into_iter().filter(|used| !together.is_empty() && !is_defined(used));
+        let used = used_components(&config).into_iter().filter(|used| !together.is_empty() && !is_defined(used));
         warnings.extend(used.take(MAX_WARNINGS).map(|used| Warning {
             remote_config: entry.name.clone(),
             message: shorten(&describe(file, &used), MAX_WARNING_BYTES),
@@ -141,31 +169,29 @@ fn describe(InspectedFile { file, .. }: &InspectedFile, used: &UsedComponent) ->
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::{
         api::selector::AttributeSelector,
-        revisions::{
-            revision::{ContentOrigin, RevisionFile},
-            yaml,
-        },
+        revisions::revision::{ContentOrigin, RevisionFile},
     };
 
     fn config(yaml: &str) -> Value {
         yaml::read(yaml, Quoting::Allowed).unwrap().unwrap_or_default()
     }
 
-    fn undefined(files: Vec<(Option<&AttributeSelector>, Components)>) -> Vec<String> {
+    fn undefined(files: Vec<(Option<&AttributeSelector>, (Components, String))>) -> Vec<String> {
         undefined_from(ContentOrigin::Inline, files)
     }
 
-    fn undefined_from(origin: ContentOrigin, files: Vec<(Option<&AttributeSelector>, Components)>) -> Vec<String> {
+    fn undefined_from(
+        origin: ContentOrigin,
+        files: Vec<(Option<&AttributeSelector>, (Components, String))>,
+    ) -> Vec<String> {
         let entries: Vec<_> = files
             .into_iter()
-            .map(|(selector, components)| {
+            .map(|(selector, (components, body))| {
                 let name = "collector.yaml".into();
-                let file = RevisionFile { name, content_type: String::new(), origin, body: "".into() };
+                let file = RevisionFile { name, content_type: String::new(), origin, body: body.into() };
                 let entry = RemoteConfigEntry { name: "base".into(), selector: selector.cloned() };
                 (entry, [InspectedFile { file, components }])
             })
@@ -174,8 +200,8 @@ mod tests {
         find_undefined(&entries).into_iter().map(|warning| warning.message).collect()
     }
 
-    fn checked(yaml: &str) -> Components {
-        Components::Declared(config(yaml))
+    fn checked(yaml: &str) -> (Components, String) {
+        (Components::Declared(ComponentDefinitions::of(&config(yaml))), yaml.into())
     }
 
     const COMPLETE: &str = "
@@ -250,19 +276,35 @@ service:
         let (linux, windows) = (os("linux"), os("windows"));
         let uses = || checked("service: {pipelines: {logs: {exporters: [otlp]}}}");
         let defines = || checked("exporters: {otlp: }");
-        let offered = || Components::Detected(config("exporters: {otlp: }"));
+        let offered =
+            || (Components::Detected(ComponentDefinitions::of(&config("exporters: {otlp: }"))), String::new());
+        let template = || (Components::Template, String::new());
         for (case, user, definer, expected) in [
             ("both for all", None, (None, defines()), 0),
             ("a member can get both", Some(&linux), (None, defines()), 0),
             ("the user is for all", None, (Some(&linux), defines()), 0),
             ("no member can get both", Some(&linux), (Some(&windows), defines()), 1),
             ("a file of no format defines it", None, (None, offered()), 0),
-            ("a template may define it", None, (None, Components::Template), 0),
-            ("a template that no such member gets", Some(&linux), (Some(&windows), Components::Template), 1),
-            ("no components", None, (None, Components::None), 1),
+            ("a template may define it", None, (None, template()), 0),
+            ("a template that no such member gets", Some(&linux), (Some(&windows), template()), 1),
+            ("no components", None, (None, (Components::None, String::new())), 1),
         ] {
             assert_eq!(undefined(vec![(user, uses()), definer]).len(), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn memory_for_the_components_of_a_file_is_limited() {
+        let long = "x".repeat(100_000);
+        let config = serde_json::json!({
+            "receivers": {"otlp": long},
+            "exporters": (0..5_000).map(|id| (id.to_string(), Value::Null)).collect::<BTreeMap<_, _>>(),
+            "service": {"pipelines": {long: {"exporters": ["4999"]}}},
+        });
+        let (defined, used) = (ComponentDefinitions::of(&config), used_components(&config));
+        assert!(format!("{defined:?}").len() < 200);
+        assert!(used[0].path.len() < 200);
+        assert!(defined.contains(&used[0]));
     }
 
     #[test]

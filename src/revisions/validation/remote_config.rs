@@ -6,11 +6,13 @@ use bytes::Bytes;
 use opamp::offers::OfferHash;
 use serde_json::Value;
 
-use super::collector_config::Components;
+use super::collector_config::{ComponentDefinitions, Components};
 use crate::{
     api::{
         reasons::RemoteConfigReason,
-        remote_config::{BodySource, ConfigFile, ConfigFileStatus, ConfigFormat, RemoteConfigSpec, TemplateMode},
+        remote_config::{
+            BodySource, ConfigFile, ConfigFileStatus, ConfigFormat, MAX_BODIES_SIZE, RemoteConfigSpec, TemplateMode,
+        },
     },
     revisions::{
         references::{CredentialReference, ResolvedReferences, SourceKind, UnresolvedReference, lookup},
@@ -19,10 +21,6 @@ use crate::{
         yaml::{self, Quoting},
     },
 };
-
-/// Maximum total size of the files and values of a `RemoteConfig` in bytes, regardless of their source. The CRD limits
-/// only inline bodies, and counts characters.
-pub const MAX_BYTES: usize = 900_000;
 
 /// The reason and the message of a condition.
 type FileFault = (RemoteConfigReason, String);
@@ -59,8 +57,8 @@ pub fn inspect(spec: &RemoteConfigSpec, bodies: &ResolvedReferences) -> Inspecti
         }
     }
     let size = inspection.bytes();
-    if size > MAX_BYTES {
-        let message = format!("the files and values have {size} bytes in total, the limit is {MAX_BYTES}");
+    if size > MAX_BODIES_SIZE {
+        let message = format!("the files and values have {size} bytes in total, the limit is {MAX_BODIES_SIZE}");
         inspection.findings.push((RemoteConfigReason::TooLarge, message));
     }
     inspection
@@ -178,7 +176,7 @@ fn check(spec: &RemoteConfigSpec, body: &[u8], quoting: Quoting) -> Result<Compo
         }
         (TemplateMode::Disabled, ConfigFormat::OpenTelemetryCollector) => match yaml::read(text?, quoting) {
             Ok(None | Some(Value::Null)) => Ok(Components::None),
-            Ok(Some(config @ Value::Object(_))) => Ok(Components::Declared(config)),
+            Ok(Some(config @ Value::Object(_))) => Ok(Components::Declared(ComponentDefinitions::of(&config))),
             Ok(Some(_)) => {
                 Err((RemoteConfigReason::InvalidYaml, "line 1: a collector configuration must be a map".into()))
             }
@@ -186,7 +184,7 @@ fn check(spec: &RemoteConfigSpec, body: &[u8], quoting: Quoting) -> Result<Compo
         },
         (TemplateMode::Disabled, ConfigFormat::Opaque) => {
             let config = text.ok().and_then(|text| yaml::read(text, Quoting::Forbidden).ok().flatten());
-            Ok(config.map_or(Components::None, Components::Detected))
+            Ok(config.as_ref().map(ComponentDefinitions::of).map_or(Components::None, Components::Detected))
         }
     }
 }
