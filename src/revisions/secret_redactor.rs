@@ -137,8 +137,7 @@ fn is_reference(value: &str) -> bool {
 }
 
 /// Returns the parts of a URL that may be secret: the user info, and everything after the host and port.
-#[must_use]
-pub fn secret_url_parts(url: &str) -> Option<(&str, &str)> {
+fn secret_url_parts(url: &str) -> Option<(&str, &str)> {
     let (_, rest) = url.split_once("://")?;
     let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
     Some((authority.rsplit_once('@').map_or("", |(user, _)| user), path))

@@ -11,7 +11,7 @@ pub use crate::revisions::secret_redactor::REDACTED;
 use crate::{
     fleets::FleetEntry,
     revisions::{
-        secret_redactor::{Sensitivity, replace_values, secret_url_parts},
+        secret_redactor::{Sensitivity, replace_values},
         yaml::{self, Quoting},
     },
 };
@@ -29,13 +29,28 @@ pub fn redact<'f>(text: &str, fleets: &(impl Iterator<Item = &'f FleetEntry> + C
         if (sensitivity == Sensitivity::Secret && !value.is_empty()) || value.contains("PRIVATE KEY-----") {
             return Some(REDACTED.into());
         }
-        let user = secret_url_parts(value).map_or("", |(user, _)| user);
-        let without_user =
-            if user.is_empty() { Cow::Borrowed(value) } else { value.replacen(user, REDACTED, 1).into() };
-        let hidden = redact_known_secrets(&without_user, fleets.clone());
-        (hidden != value).then(|| hidden.into_owned())
+        let redacted = redact_urls(&redact_known_secrets(value, fleets.clone()));
+        (redacted != value).then_some(redacted)
     });
     serde_saphyr::to_string(&document).ok()
+}
+
+/// Redacts the user info and the query of each URL in a text. Any query parameter can contain a token.
+fn redact_urls(text: &str) -> String {
+    let without_query = |word: &str| match word.trim_end().split_once('?') {
+        Some((url, query)) if url.contains("://") && query.contains('=') => {
+            format!("{url}?{REDACTED}{}", &word[word.trim_end().len()..])
+        }
+        Some(_) | None => word.to_owned(),
+    };
+    let text: String = text.split_inclusive(char::is_whitespace).map(without_query).collect();
+    let mut parts: Vec<String> = text.split("://").map(Into::into).collect();
+    for part in parts.iter_mut().skip(1) {
+        if let Some(end) = part.split(['/', '?', '#']).next().and_then(|authority| authority.rfind('@')) {
+            part.replace_range(..end, REDACTED);
+        }
+    }
+    parts.join("://")
 }
 
 /// Redacts all secrets of these fleets in a text.

@@ -36,6 +36,19 @@ fn redaction_hides_values_of_sensitive_keys() {
 }
 
 #[test]
+fn redaction_hides_user_info_and_query_of_every_url() {
+    for (url, expected) in [
+        ("nats://a:b@one,nats://c:d,e@two", "nats://[redacted]@one,nats://[redacted]@two"),
+        ("redis://redis@host", "redis://[redacted]@host"),
+        ("get https://host/x?next=https://other&sig=s3cr3t now", "get https://host/x?[redacted] now"),
+        ("^https?://host/(.*?)/me@example", "^https?://host/(.*?)/me@example"),
+    ] {
+        let text = redacted(&format!("- '{url}'")).unwrap();
+        assert_eq!(serde_saphyr::from_str::<Vec<String>>(&text).unwrap(), [expected]);
+    }
+}
+
+#[test]
 fn redaction_keeps_everything_else() {
     for (case, text, expected) in [
         (
