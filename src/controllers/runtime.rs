@@ -43,7 +43,7 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry delay starts at [`WRITE_INTERVAL`], and doubles up to this limit.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Why a reconcile has failed.
+/// Why a reconcile has ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError {
     #[error(transparent)]
@@ -51,6 +51,9 @@ pub enum ReconcileError {
     /// The operator cannot store a Secret until a user removes the cause. Contains the name and the cause.
     #[error("cannot store Secret {0}: {1}")]
     NotStored(String, String),
+    /// The reconcile must wait, because its inputs have just changed or the object was just written.
+    #[error("postponed by {0:?}")]
+    Postponed(Duration),
 }
 
 /// When to reconcile an object again, or why its reconcile has failed.
@@ -115,8 +118,10 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     }
 
     fn retry(&self, object: &ObjectKey, error: &ReconcileError) -> Action {
-        if matches!(error, ReconcileError::Request(error) if error.is_outdated()) {
-            return Action::requeue(WRITE_INTERVAL);
+        match error {
+            ReconcileError::Postponed(delay) => return Action::requeue(*delay),
+            ReconcileError::Request(error) if error.is_outdated() => return Action::requeue(WRITE_INTERVAL),
+            ReconcileError::Request(_) | ReconcileError::NotStored(..) => {}
         }
         tracing::warn!(kind = %K::kind(&()), %object, %error, "reconcile failed; retrying");
         let mut state = self.state(object);
@@ -124,9 +129,8 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         Action::requeue(state.retry_delay)
     }
 
-    /// Records the inputs of a reconcile. Returns how long it must wait, because they have just changed or because the
-    /// object was just written.
-    pub fn debounce(&self, inputs: &InputSnapshot) -> Option<Duration> {
+    /// Records the inputs of a reconcile. Returns how long it must wait.
+    fn debounce(&self, inputs: &InputSnapshot) -> Option<Duration> {
         let (mut state, now) = (self.state(&inputs.object), Instant::now());
         if state.inputs.replace(inputs.clone()).is_none_or(|previous| previous.versions != inputs.versions) {
             state.debounce.record_change(now);
@@ -136,12 +140,16 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     }
 
     /// Returns the result of the inputs. If they have changed, resolves their references and calls `compute` on another
-    /// thread, because a large configuration takes seconds.
+    /// thread, because a large configuration takes seconds. Postpones the reconcile until the inputs have stopped
+    /// changing.
     pub async fn compute(
         &self,
         inputs: &InputSnapshot,
         compute: impl FnOnce(&ResolvedReferences) -> R + Send + 'static,
-    ) -> Result<Arc<R>, RequestError> {
+    ) -> Result<Arc<R>, ReconcileError> {
+        if let Some(delay) = self.debounce(inputs) {
+            return Err(ReconcileError::Postponed(delay));
+        }
         let cached = self.state(&inputs.object).result.clone();
         if let Some((result, _)) = cached.filter(|(_, expiry)| expiry.is_none_or(|time| Instant::now() < time)) {
             return Ok(result);
@@ -194,12 +202,17 @@ impl<R: Send + Sync + 'static> ReconciledObjects<AgentFleet, R> {
         })
     }
 
-    /// Records that the status in this version of a fleet shows the current result.
+    /// Records that the status in this version of a fleet shows the current result. Notifies the other controllers,
+    /// because no watch event does so if the status has stayed the same.
     pub fn mark_reported(&self, fleet: &AgentFleet) {
         let mut state = self.state(&ObjectKey::of(fleet));
-        let current = state.inputs.as_ref().zip(state.result.clone());
-        state.reported =
-            current.map(|(inputs, (result, _))| (fleet.resource_version(), inputs.versions.clone(), result));
+        let Some((inputs, (result, _))) = state.inputs.as_ref().zip(state.result.clone()) else { return };
+        let (version, inputs) = (fleet.resource_version(), inputs.versions.clone());
+        if state.reported.as_ref().is_none_or(|(reported, used, _)| *reported != version || *used != inputs) {
+            // This cannot fail, because the controller of fleets is a receiver.
+            let _ = self.changes.send((AgentFleet::kind(&()).into(), ObjectKey::of(fleet)));
+        }
+        state.reported = Some((version, inputs, result));
     }
 
     /// Returns the result that the status of a fleet shows, if the result is based on these versions of its inputs.

@@ -70,9 +70,6 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         connection_settings: inputs.add_named(&fleet, &context.connection_settings.store),
     };
     let offer = observe_offer(&fleet, &mut inputs, &context.replica);
-    if let Some(delay) = context.fleets.debounce(&inputs) {
-        return Ok(Action::requeue(delay));
-    }
     let (spec, secrets) = (fleet.spec.clone(), context.replica.policy.secrets);
     let revision =
         context.fleets.compute(&inputs, move |references| compile(&spec, &named, references, secrets)).await?;

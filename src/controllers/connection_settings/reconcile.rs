@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use kube::{ResourceExt as _, runtime::controller::Action};
+use kube::ResourceExt as _;
 
 use super::plan::plan;
 use crate::{
@@ -21,12 +21,9 @@ async fn reconcile(settings: Arc<ConnectionSettings>, context: Arc<LeaderContext
     let mut inputs = InputSnapshot::new(&*settings, &context.sources);
     inputs.add_references(&*settings);
     let fleets = inputs.track_fleets::<ConnectionSettings>(&context.fleets.store);
-    if let Some(delay) = context.connection_settings.debounce(&inputs) {
-        return Ok(Action::requeue(delay));
-    }
-    let frozen = to_revision_settings(&inputs.object.name, &settings.spec.opamp);
-    let find_faults = move |references: &_| match frozen {
-        Ok(frozen) => validate(&frozen, references),
+    let converted = to_revision_settings(&inputs.object.name, &settings.spec.opamp);
+    let find_faults = move |references: &_| match converted {
+        Ok(converted) => validate(&converted, references),
         Err(incomplete) => vec![(ConnectionSettingsReason::InvalidReference, incomplete)],
     };
     let faults = context.connection_settings.compute(&inputs, find_faults).await?;

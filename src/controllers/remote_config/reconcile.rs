@@ -1,6 +1,6 @@
 //! Reconciles RemoteConfigs. The leader writes the status of a RemoteConfig after that of all fleets that name it.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use jiff::Timestamp;
 use kube::{ResourceExt as _, runtime::controller::Action};
@@ -9,13 +9,13 @@ use super::plan::{InspectionSummary, UsingFleet, plan};
 use crate::{
     api::{agent_fleet::AgentFleet, remote_config::RemoteConfig},
     controllers::{
-        agent_fleet::rollout::RolloutVerdict, context::LeaderContext, inputs::InputSnapshot, runtime::ReconcileResult,
+        agent_fleet::rollout::RolloutVerdict,
+        context::LeaderContext,
+        inputs::InputSnapshot,
+        runtime::{RESYNC_INTERVAL, ReconcileResult},
     },
     revisions::inspect,
 };
-
-/// Delay while a fleet has not processed the current files. If its status stays the same, no event reports that it has.
-const FLEET_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs the controller until the future is dropped.
 pub async fn run(context: &Arc<LeaderContext>) {
@@ -26,14 +26,11 @@ async fn reconcile(remote_config: Arc<RemoteConfig>, context: Arc<LeaderContext>
     let mut inputs = InputSnapshot::new(&*remote_config, &context.sources);
     inputs.add_references(&*remote_config);
     let fleets = inputs.track_fleets::<RemoteConfig>(&context.fleets.store);
-    if let Some(delay) = context.remote_configs.debounce(&inputs) {
-        return Ok(Action::requeue(delay));
-    }
     let object = Arc::clone(&remote_config);
     let summarise = move |references: &_| InspectionSummary::of(&inspect(&object.spec, references));
     let summary = context.remote_configs.compute(&inputs, summarise).await?;
     let fleets: Option<Vec<_>> = fleets.iter().map(|fleet| observe_fleet(fleet, &inputs, &context)).collect();
-    let Some(fleets) = fleets else { return Ok(Action::requeue(FLEET_DELAY)) };
+    let Some(fleets) = fleets else { return Ok(Action::requeue(RESYNC_INTERVAL)) };
     let update = plan(&remote_config, &summary, &fleets, Timestamp::now());
     context.remote_configs.apply(&remote_config, update, &context.replica).await
 }

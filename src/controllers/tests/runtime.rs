@@ -194,3 +194,20 @@ async fn new_object_is_reconciled_during_a_flood_of_other_changes() {
     (0..10_000).for_each(|_| world.apply(TOKEN, token("flood")));
     assert_eq!(world.run_for(2 * SECOND).await, ["PATCH remoteconfigs/base/status"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn remote_config_follows_a_fleet_whose_status_stays_the_same() {
+    let world = with_fleet().await;
+    world.apply(SETTINGS, settings());
+    world.apply(FLEET, fleet_with_base(Some("edge")));
+    world.run_for(3 * SECOND).await;
+    world.apply(BASE, from_token(2, "header"));
+    world.run_for(SECOND / 2).await;
+    // This edit delays only the fleet.
+    let mut edited = settings();
+    edited["metadata"]["generation"] = json!(2);
+    world.apply(SETTINGS, edited);
+    assert_eq!(world.run_for(SECOND * 9 / 10).await, [""; 0]);
+    world.run_for(SECOND / 7).await;
+    assert_eq!(world.status(BASE)["observedGeneration"], 2);
+}
