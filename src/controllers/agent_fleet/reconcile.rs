@@ -1,6 +1,6 @@
 //! Reconciles fleets: observes their inputs and members, plans the changes, and writes them.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
@@ -75,11 +75,11 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         context.fleets.compute(&inputs, move |references| compile(&spec, &named, references, secrets)).await?;
     let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
     let (key, replica, now) = (&inputs.object, &context.replica, Timestamp::now());
-    let (members, prefix) = (context.members.load_full(), revision_secret_name(&fleet.uid().unwrap_or_default(), ""));
+    let members = context.members.load_full();
     let observed = ObservedFleetState {
         inputs: &revision,
         credentials: &credentials,
-        stored: &context.sources.secret_versions(&key.namespace, &prefix),
+        stored: &stored_revisions(&fleet, &revision, &offer, &context),
         members: members.get(key).map_or(&[], Vec::as_slice),
         reached_object_limit: Some(replica.max_agents).filter(|limit| replica.agents.total() >= *limit),
         enrollment: &enrollment_faults(&fleet, &revision, &offer, &context),
@@ -128,6 +128,23 @@ fn observe_offer(fleet: &AgentFleet, inputs: &mut InputSnapshot, replica: &Conte
     ObservedOffer { revisions, is_complete, credentials_version }
 }
 
+/// Returns the `resourceVersion` of each Secret with a revision of the fleet, by name. Omits the Secret of `revision`
+/// until this replica has loaded it, so that [`store_secret`] checks its content.
+fn stored_revisions(
+    fleet: &AgentFleet,
+    revision: &CompilationResult,
+    offer: &ObservedOffer,
+    context: &LeaderContext,
+) -> BTreeMap<String, String> {
+    let name = |hash: &str| revision_secret_name(&fleet.uid().unwrap_or_default(), hash);
+    let mut stored = context.sources.secret_versions(&fleet.namespace().unwrap_or_default(), &name(""));
+    let target = revision.as_ref().ok().map(|compiled| compiled.revision.hash());
+    if let Some(hash) = target.filter(|hash| offer.revisions.iter().all(|loaded| loaded.hash() != *hash)) {
+        stored.remove(&name(&hash.short()));
+    }
+    stored
+}
+
 async fn plan_credentials(
     fleet: &AgentFleet,
     revision: &CompilationResult,
@@ -146,7 +163,10 @@ async fn plan_credentials(
         Ok(_) => StoredCredentials::NotOwned,
         Err(UnresolvedReference::Object | UnresolvedReference::Key) => StoredCredentials::Missing,
         // Leave the Secret as it is until the operator can compare it.
-        Err(UnresolvedReference::Unreadable(_)) => return Ok(CredentialsPlan::default()),
+        Err(UnresolvedReference::Unreadable(cause)) => {
+            let not_ready = Some(format!("Secret {} could not be read: {cause}", credentials_secret_name(&uid)));
+            return Ok(CredentialsPlan { change: CredentialsSecretChange::Nothing, not_ready });
+        }
     };
     Ok(credentials::plan(fleet, &ObservedCredentials { target, served, is_complete: offer.is_complete, found, stored }))
 }
@@ -172,13 +192,13 @@ async fn apply(fleet: &AgentFleet, plan: AgentFleetPlan, context: &LeaderContext
     // The credentials that a revision refers to must exist before the revision is offered.
     match credentials {
         CredentialsSecretChange::Nothing => {}
-        CredentialsSecretChange::Write(secret) => store_secret(&secret, &context.replica).await?,
+        CredentialsSecretChange::Write(secret) => store_secret(&secret, context).await?,
         CredentialsSecretChange::Delete { name, version } => obsolete.push((name, version)),
         CredentialsSecretChange::Blocked(name) => return Err(ReconcileError::NotStored(name, NAME_TAKEN.into())),
     }
     // The revision must exist before the status names it, because replicas read it as soon as they see the name.
     if let Some(secret) = create {
-        store_secret(&secret, &context.replica).await?;
+        store_secret(&secret, context).await?;
     }
     if let Some(update) = status {
         context.fleets.mark_reported(&update_status(fleet, update, &context.replica).await?);
@@ -198,22 +218,30 @@ async fn apply(fleet: &AgentFleet, plan: AgentFleetPlan, context: &LeaderContext
 }
 
 /// Creates a Secret. If it has a `resourceVersion`, replaces the existing one.
-async fn store_secret(secret: &Secret, Context { client, requests, .. }: &Context) -> Result<(), ReconcileError> {
+async fn store_secret(secret: &Secret, context: &LeaderContext) -> Result<(), ReconcileError> {
+    let Context { client, requests, .. } = &*context.replica;
     let ObjectKey { namespace, name } = ObjectKey::of(secret);
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &namespace);
     let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
     let result = match secret.metadata.resource_version {
         Some(_) => requests.send_after_pause(secrets.replace(&name, &parameters, secret)).await,
+        // A full quota would refuse the request, even though the Secret exists.
+        None if context.sources.get(SourceKind::Secret, &ObjectKey::of(secret)).is_some() => {
+            Err(RequestError::AlreadyExists)
+        }
         None => requests.send_after_pause(secrets.create(&parameters, secret)).await,
     };
-    match result {
-        Ok(_) => Ok(()),
-        // A revision is named after its content. An earlier attempt or another leader has probably created it.
+    let has_content = match result {
+        // A revision is named after its content, but any client can create a Secret with this name.
         Err(RequestError::AlreadyExists) if secret.immutable == Some(true) => {
-            let found = requests.send_after_pause(secrets.get(&name)).await?;
-            let hash = |secret| Revision::from_secret(secret).ok().map(|(hash, _)| hash);
-            if hash(&found) == hash(secret) { Ok(()) } else { Err(ReconcileError::NotStored(name, NAME_TAKEN.into())) }
+            let hash = |secret: &Secret| Revision::from_secret(secret).ok().map(|(hash, _)| hash);
+            requests.send_after_pause(secrets.get(&name)).await.map(|found| hash(&found) == hash(secret))
         }
+        written => written.map(|_| true),
+    };
+    match has_content {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(ReconcileError::NotStored(name, NAME_TAKEN.into())),
         Err(error @ (RequestError::Refused(_) | RequestError::Uncertain(_))) => {
             Err(ReconcileError::NotStored(name, error.to_string()))
         }

@@ -211,3 +211,24 @@ async fn remote_config_follows_a_fleet_whose_status_stays_the_same() {
     world.run_for(SECOND / 7).await;
     assert_eq!(world.status(BASE)["observedGeneration"], 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn rollback_checks_the_content_of_the_stored_revision() {
+    for (is_forged, expected) in [(false, "Ready=True Completed"), (true, "Ready=False StorageFailed")] {
+        let world = with_fleet().await;
+        let first = world.status(FLEET)["currentRevision"].clone();
+        let objects = world.server().objects.clone();
+        let (path, mut secret) = objects.into_iter().find(|(path, _)| path.contains("opamp-revision-")).unwrap();
+        world.apply(TOKEN, token("second"));
+        world.run_for(3 * SECOND).await;
+        if is_forged {
+            secret["data"] = json!({});
+            world.apply(&path, secret);
+        }
+        world.server().forbidden = Some((Method::POST, "/api/v1"));
+        world.apply(TOKEN, token("first"));
+        world.run_for(100 * SECOND).await;
+        assert_eq!(world.conditions(FLEET)[0], expected);
+        assert_eq!(world.status(FLEET)["currentRevision"] != first, is_forged);
+    }
+}

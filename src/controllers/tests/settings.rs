@@ -49,7 +49,7 @@ async fn credential_rotation_updates_only_the_credentials_secret() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_credential_is_reported_and_the_last_valid_value_is_server() {
+async fn invalid_credential_is_reported_and_the_last_valid_value_is_served() {
     let world = World::settled().await;
     world.apply(TOKEN, token("Bearer\ncanary"));
     world.run_for(Duration::from_secs(5)).await;
@@ -126,4 +126,16 @@ async fn writes_credentials_only_to_the_credentials_secret() {
         assert!(!text.contains("canary") && !text.contains(&hidden), "{path}: {text}");
     }
     assert!(server.writes.iter().any(|(_, path, _)| path.contains("events")), "the writes include events");
+}
+
+#[tokio::test(start_paused = true)]
+async fn fleet_is_not_ready_while_its_credentials_secret_is_unreadable() {
+    let world = World::settled().await;
+    world.server().forbidden = Some((Method::GET, CREDENTIALS));
+    world.apply(TOKEN, token("Bearer second-canary"));
+    world.run_for(Duration::from_secs(5)).await;
+    assert_eq!(world.conditions(FLEET)[0], "Ready=False ConnectionSettingsNotReady");
+    world.server().forbidden = None;
+    world.run_for(Duration::from_secs(6)).await;
+    assert_eq!(world.conditions(FLEET), ["Ready=True Completed"]);
 }

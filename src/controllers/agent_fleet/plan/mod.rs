@@ -86,7 +86,7 @@ pub fn plan(fleet: &AgentFleet, observed: &ObservedFleetState<'_>, now: Timestam
             let note = format!("revision {} is offered to all members", short(&target));
             events.push(Transition { severity: Severity::Normal, reason: REVISION_CREATED, note });
         }
-        // The Secret is missing if the revision is new, or if a user has deleted it.
+        // The revision is new, a user has deleted its Secret, or the content of the Secret is not checked yet.
         create =
             (!observed.stored.contains_key(&secret_of(fleet, &target))).then(|| compiled.revision.to_secret(fleet));
         let warning = |Warning { remote_config, message }: &Warning| format!("RemoteConfig {remote_config}, {message}");
