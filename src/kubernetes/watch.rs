@@ -1,6 +1,6 @@
 //! Opens watches. Logs when a watch breaks and when it works again, and tracks the age of each watch.
 
-use std::{fmt::Debug, future::ready};
+use std::{fmt::Debug, future::ready, time::Duration};
 
 use futures::{
     StreamExt as _,
@@ -15,11 +15,16 @@ use kube::{
     },
 };
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
 use super::{
     ObjectKey, Scope, WatchAges, WatchBackoff, WatchNamespace, client::configure_for_watches, error::describe_watch,
     watch_config,
 };
+
+/// A broken watch fails again within this time. After a longer time without errors, it has recovered, even if it has
+/// delivered no event.
+const RECOVERED_AFTER: Duration = Duration::from_secs(60);
 
 /// A client for watches, which notices if the server stops responding. Clones share their connections and ages.
 #[derive(Clone)]
@@ -62,18 +67,19 @@ impl WatchClient {
     {
         let (path, namespace) = (api.resource_url().to_owned(), api.namespace().map(str::to_owned));
         let api = api_for(self.ages.track(&K::plural(&()), api.into_client()), namespace.as_deref());
-        let mut is_broken = false;
+        let mut failed_at = None;
         watcher(api, config)
             .backoff(WatchBackoff)
             .map(move |event| {
                 match &event {
-                    Err(error) if !is_broken => {
+                    Err(error) if record_failure(&mut failed_at) => {
                         tracing::warn!(path, error = describe_watch(error), "watch failed; retrying");
-                        is_broken = true;
                     }
-                    Ok(Event::InitApply(_) | Event::InitDone | Event::Apply(_) | Event::Delete(_)) if is_broken => {
+                    Ok(Event::InitApply(_) | Event::InitDone | Event::Apply(_) | Event::Delete(_))
+                        if failed_at.is_some() =>
+                    {
                         tracing::info!(path, "watch works again");
-                        is_broken = false;
+                        failed_at = None;
                     }
                     // `Init` comes before the request to the server, so it does not show that the watch works.
                     Ok(_) | Err(_) => {}
@@ -126,6 +132,11 @@ impl WatchClient {
     }
 }
 
+/// Records the time of an error. Returns whether it is the first error of an outage.
+fn record_failure(failed_at: &mut Option<Instant>) -> bool {
+    failed_at.replace(Instant::now()).is_none_or(|previous| previous.elapsed() >= RECOVERED_AFTER)
+}
+
 fn api_for<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(
     client: Client,
     part: Option<&str>,
@@ -133,5 +144,19 @@ fn api_for<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(
     match part {
         Some(namespace) => Api::namespaced(client, namespace),
         None => Api::all(client),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn error_after_a_minute_without_errors_begins_a_new_outage() {
+        let mut failed_at = None;
+        for (pause, is_first) in [(0, true), (1, false), (34, false), (34, false), (60, true)] {
+            tokio::time::advance(Duration::from_secs(pause)).await;
+            assert_eq!(record_failure(&mut failed_at), is_first, "{pause}");
+        }
     }
 }
