@@ -199,7 +199,7 @@ pub struct TlsSettings {
     /// - `Trusted`: the agent trusts both.
     ///
     /// Default: `Ignored` with `caFrom`, `Trusted` without.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, rename = "systemCAs", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "SystemCas")]
     pub system_cas: Option<SystemCas>,
     /// The lowest version of TLS: `1.2` or `1.3`.

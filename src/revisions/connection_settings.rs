@@ -366,8 +366,8 @@ mod tests {
         for (case, tls, expected) in [
             ("nothing named", json!({}), Trusted),
             ("others named", json!({"caFrom": config_map}), Ignored),
-            ("both wanted", json!({"caFrom": config_map, "systemCas": "Trusted"}), Trusted),
-            ("none wanted", json!({"systemCas": "Ignored"}), Ignored),
+            ("both wanted", json!({"caFrom": config_map, "systemCAs": "Trusted"}), Trusted),
+            ("none wanted", json!({"systemCAs": "Ignored"}), Ignored),
         ] {
             let settings = frozen(json!({"endpoint": "wss://a", "tls": tls})).expect("it is complete");
             assert_eq!(settings.tls.map(|tls| tls.system_authorities), Some(expected), "{case}");

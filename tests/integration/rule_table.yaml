@@ -258,7 +258,7 @@
           certificate: {source: Secret, secretRef: {name: edge-tls}}
           tls:
             caFrom: {configMapKeyRef: {name: opamp-ca, key: ca.crt}}
-            systemCas: Trusted
+            systemCAs: Trusted
             minVersion: "1.2"
             maxVersion: "1.3"
             cipherSuites: [TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256]
