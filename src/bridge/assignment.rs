@@ -18,7 +18,7 @@ use crate::{
         Assignment, AssignmentInput, AssignmentOutcome, FleetEntry, FleetSnapshot, UnmatchedReason,
         offers::connection_settings::MemberConnectionSettings,
     },
-    revisions::{connection_settings::FrozenCertificate, revision::RevisionHash},
+    revisions::{connection_settings::RevisionCertificate, revision::RevisionHash},
 };
 
 /// How long the status does not show a state that will probably change soon: the agent has not sent its description
@@ -63,7 +63,7 @@ impl DesiredConnectionSettings<'_> {
     pub fn certificate_requests(&self) -> Option<CertificateRequests> {
         match self {
             Self::Undetermined => None,
-            Self::Settings { connection, .. } if connection.settings.certificate == FrozenCertificate::Issued => {
+            Self::Settings { connection, .. } if connection.settings.certificate == RevisionCertificate::Issued => {
                 Some(CertificateRequests::Served)
             }
             Self::Settings { .. } | Self::Nothing => Some(CertificateRequests::NotServed),

@@ -81,8 +81,8 @@ impl EffectiveConfigState {
         self.requested_at = None;
         let (secret, result) = match result {
             SubmitResult::AlreadyStored(secret) => (Some(Arc::clone(&secret)), TextView::Stored { secret }),
-            SubmitResult::Waits(secret) => (Some(secret), TextView::Unknown),
-            SubmitResult::Not(reason) => (None, TextView::NotStored(reason)),
+            SubmitResult::Queued(secret) => (Some(secret), TextView::Unknown),
+            SubmitResult::Rejected(reason) => (None, TextView::NotStored(reason)),
             SubmitResult::QueueFull => {
                 self.requested_at = Some(now);
                 return;
@@ -212,7 +212,7 @@ mod tests {
     }
 
     fn waits() -> SubmitResult {
-        SubmitResult::Waits(SECRET.into())
+        SubmitResult::Queued(SECRET.into())
     }
 
     fn result(secret: &str, not_stored: Option<NotStored>) -> EffectiveConfigStorageResult {
@@ -267,10 +267,10 @@ mod tests {
         for (result, expected) in [
             (kept(), false),
             (waits(), false),
-            (SubmitResult::Not(NotStored::TooLarge), false),
-            (SubmitResult::Not(NotStored::NotYaml), false),
-            (SubmitResult::Not(NotStored::TooMany), true),
-            (SubmitResult::Not(NotStored::Refused), true),
+            (SubmitResult::Rejected(NotStored::TooLarge), false),
+            (SubmitResult::Rejected(NotStored::NotYaml), false),
+            (SubmitResult::Rejected(NotStored::TooMany), true),
+            (SubmitResult::Rejected(NotStored::Refused), true),
             (SubmitResult::QueueFull, true),
         ] {
             let mut state = EffectiveConfigState::default();
@@ -311,7 +311,7 @@ mod tests {
             .map(|seconds| state.request_text(&stored, &reported(1), start + Duration::from_secs(seconds)));
         assert_eq!(requests, [true, false, true]);
         let mut state = EffectiveConfigState::default();
-        state.record_submission(&stored, &reported(1), SubmitResult::Not(NotStored::TooMany), start);
+        state.record_submission(&stored, &reported(1), SubmitResult::Rejected(NotStored::TooMany), start);
         assert!(!state.request_text(&stored, &reported(1), start), "it has reported it");
         state.forget();
         assert!(state.request_text(&stored, &reported(1), start), "the store has space again");

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{core::PartialObjectMeta, runtime::watcher::Event};
 use opamp::{InstanceUid, time::retry_delay};
 
-use super::secret::{Draft, EffectiveConfigSecret, fleet_prefix};
+use super::secret::{EffectiveConfigSecret, RedactedConfig, fleet_prefix};
 use crate::{
     api::agent::NotStored,
     kubernetes::{ObjectCache, ObjectKey, WatchNamespace},
@@ -36,12 +36,12 @@ pub enum SubmitResult {
     AlreadyStored(Arc<str>),
     /// The text will be written to the Secret with this name. The [`StoreObserver`](super::StoreObserver) is notified
     /// of the result.
-    Waits(Arc<str>),
+    Queued(Arc<str>),
     /// Too many texts are waiting. The queue remembers neither the text nor the agent, so the caller must ask the agent
     /// for the text again later.
     QueueFull,
     /// The text is not stored.
-    Not(NotStored),
+    Rejected(NotStored),
 }
 
 /// The result for a text that was waiting.
@@ -79,7 +79,7 @@ pub enum WriteResult {
 
 /// A text that is waiting to be written.
 struct PendingEffectiveConfig {
-    draft: Draft,
+    config: RedactedConfig,
     agents: HashSet<InstanceUid>,
     retries: u32,
     due: Instant,
@@ -87,7 +87,7 @@ struct PendingEffectiveConfig {
 
 impl PendingEffectiveConfig {
     fn results(&self, not_stored: Option<NotStored>) -> Vec<EffectiveConfigStorageResult> {
-        let secret: Arc<str> = self.draft.key.name.as_str().into();
+        let secret: Arc<str> = self.config.key.name.as_str().into();
         let result = |&agent| EffectiveConfigStorageResult { agent, secret: Arc::clone(&secret), not_stored };
         self.agents.iter().map(result).collect()
     }
@@ -111,26 +111,26 @@ impl EffectiveConfigQueue {
     }
 
     /// Submits the text that an agent runs now. Call [`Self::cancel`] first.
-    pub fn submit(&mut self, draft: Draft, agent: InstanceUid, now: Instant) -> SubmitResult {
-        let key = draft.key.clone();
+    pub fn submit(&mut self, config: RedactedConfig, agent: InstanceUid, now: Instant) -> SubmitResult {
+        let key = config.key.clone();
         let name: Arc<str> = key.name.as_str().into();
         match self.stored.get(&key) {
-            Some(stored) if stored.hash == draft.hash => return SubmitResult::AlreadyStored(name),
-            Some(_) => return SubmitResult::Not(NotStored::Refused),
+            Some(stored) if stored.hash == config.hash => return SubmitResult::AlreadyStored(name),
+            Some(_) => return SubmitResult::Rejected(NotStored::Refused),
             None => {}
         }
         if !self.waiting.contains_key(&key) {
             if self.count(&key) >= MAX_PER_FLEET {
                 self.remember_rejected(&key, agent);
-                return SubmitResult::Not(NotStored::TooMany);
+                return SubmitResult::Rejected(NotStored::TooMany);
             }
-            if self.waiting_bytes() + draft.size > MAX_WAITING_BYTES {
+            if self.waiting_bytes() + config.size > MAX_WAITING_BYTES {
                 return SubmitResult::QueueFull;
             }
         }
-        let new = || PendingEffectiveConfig { draft, agents: HashSet::new(), retries: 0, due: now };
+        let new = || PendingEffectiveConfig { config, agents: HashSet::new(), retries: 0, due: now };
         self.waiting.entry(key).or_insert_with(new).agents.insert(agent);
-        SubmitResult::Waits(name)
+        SubmitResult::Queued(name)
     }
 
     /// Cancels the waiting text of an agent, because the agent runs a different configuration or its text need not be
@@ -148,7 +148,7 @@ impl EffectiveConfigQueue {
                 changes.deleted.insert(change.key);
                 continue;
             };
-            let is_same = self.waiting.get(&change.key).is_some_and(|waiting| waiting.draft.hash == stored.hash);
+            let is_same = self.waiting.get(&change.key).is_some_and(|waiting| waiting.config.hash == stored.hash);
             changes.results.extend(self.remove(&change.key, (!is_same).then_some(NotStored::Refused)));
         }
         if is_list_complete {
@@ -174,18 +174,19 @@ impl EffectiveConfigQueue {
 
     /// Returns the next text to write. Call [`Self::finish_write`] afterwards. If no text is due, returns when the next
     /// one is.
-    pub fn next(&self, now: Instant) -> Result<Draft, Option<Instant>> {
+    pub fn next(&self, now: Instant) -> Result<RedactedConfig, Option<Instant>> {
         match self.waiting.values().min_by_key(|waiting| waiting.due).filter(|_| self.stored.is_complete()) {
-            Some(waiting) if waiting.due <= now => Ok(waiting.draft.clone()),
+            Some(waiting) if waiting.due <= now => Ok(waiting.config.clone()),
             next => Err(next.map(|waiting| waiting.due)),
         }
     }
 
     /// Processes the result of an attempt to write a text.
-    pub fn finish_write(&mut self, draft: &Draft, result: WriteResult, now: Instant) -> WatchChanges {
-        let key = &draft.key;
+    pub fn finish_write(&mut self, config: &RedactedConfig, result: WriteResult, now: Instant) -> WatchChanges {
+        let key = &config.key;
         if result == WriteResult::Done && self.stored.get(key).is_none() {
-            let written = PartialObjectMeta { metadata: draft.secret.metadata.clone(), ..PartialObjectMeta::default() };
+            let written =
+                PartialObjectMeta { metadata: config.secret.metadata.clone(), ..PartialObjectMeta::default() };
             return self.apply(&None, Event::Apply(written));
         }
         let Some(waiting) = self.waiting.get_mut(key) else { return WatchChanges::default() };
@@ -244,7 +245,7 @@ impl EffectiveConfigQueue {
     }
 
     fn waiting_bytes(&self) -> usize {
-        self.waiting.values().map(|waiting| waiting.draft.size).sum()
+        self.waiting.values().map(|waiting| waiting.config.size).sum()
     }
 
     /// Returns all known Secrets, or `None` until all parts are listed.

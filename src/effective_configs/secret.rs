@@ -45,7 +45,7 @@ const MAX_KEY_CHARS: usize = 180;
 /// A redacted text, ready to be stored. Does not implement `Debug`, because the content may contain secrets that were
 /// not recognized.
 #[derive(Clone, PartialEq)]
-pub struct Draft {
+pub struct RedactedConfig {
     /// The namespace and name of the Secret.
     pub(super) key: ObjectKey,
     /// The hash of the redacted content as 64 hexadecimal digits.
@@ -56,7 +56,7 @@ pub struct Draft {
     pub(super) size: usize,
 }
 
-impl Draft {
+impl RedactedConfig {
     /// Redacts a configuration that an agent of `fleet` reports. `secret_sources` are the fleets whose secrets may
     /// occur in it.
     pub fn of<'f>(
@@ -126,14 +126,14 @@ impl Draft {
 }
 
 #[cfg(test)]
-impl Draft {
+impl RedactedConfig {
     /// Returns the same text with the name that it has in a fleet with another UID.
     pub(super) fn of_another_fleet(&self, fleet_uid: &str) -> Self {
         let name = format!("{}{}", name_prefix(fleet_uid), &self.hash[..10]);
-        let mut draft = self.clone();
-        draft.key.name.clone_from(&name);
-        draft.secret.metadata.name = Some(name);
-        draft
+        let mut config = self.clone();
+        config.key.name.clone_from(&name);
+        config.secret.metadata.name = Some(name);
+        config
     }
 }
 
@@ -185,7 +185,7 @@ pub struct EffectiveConfigSecret {
 }
 
 impl EffectiveConfigSecret {
-    /// Reads the metadata of a Secret. The hash is empty if the Secret was not created from a [`Draft`].
+    /// Reads the metadata of a Secret. The hash is empty if the Secret was not created from a [`RedactedConfig`].
     #[must_use]
     pub fn of(secret: &PartialObjectMeta<Secret>) -> Self {
         Self {

@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{
     queue::{EffectiveConfigQueue, EffectiveConfigStorageResult, SubmitResult, WatchChanges, WriteResult},
-    secret::{Draft, EFFECTIVE_CONFIG_TYPE, EffectiveConfigSecret},
+    secret::{EFFECTIVE_CONFIG_TYPE, EffectiveConfigSecret, RedactedConfig},
 };
 use crate::{
     api::FIELD_MANAGER,
@@ -29,8 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Receives notifications about the agents whose texts are stored. The store's task calls these methods without holding
 /// any of its locks. They must return immediately.
 pub trait StoreObserver: Send + Sync + 'static {
-    /// The text that this agent was waiting for is stored, or is not. The agent may have submitted a different one in
-    /// the meantime.
+    /// Reports whether the queued text of an agent was stored. The agent may have submitted another text since.
     fn storage_finished(&self, result: EffectiveConfigStorageResult);
 
     /// These Secrets were deleted. Agents whose texts were stored in them must report them again.
@@ -72,11 +71,11 @@ impl Store {
         fleet: &FleetEntry,
         secret_sources: &(impl Iterator<Item = &'f FleetEntry> + Clone),
     ) -> SubmitResult {
-        let draft = Draft::of(text, fleet, secret_sources);
+        let config = RedactedConfig::of(text, fleet, secret_sources);
         let mut queue = self.shared.queue.lock();
         queue.cancel(agent);
         self.shared.wake.notify_one();
-        draft.map_or_else(SubmitResult::Not, |draft| queue.submit(draft, agent, now().instant))
+        config.map_or_else(SubmitResult::Rejected, |config| queue.submit(config, agent, now().instant))
     }
 
     /// Returns all Secrets that hold effective configurations, or `None` until all were listed.
@@ -120,9 +119,9 @@ impl Store {
         loop {
             let next = queue.lock().next(now().instant);
             match next {
-                Ok(draft) => {
-                    let result = write(client.clone(), requests, &draft).await;
-                    let changes = queue.lock().finish_write(&draft, result, now().instant);
+                Ok(config) => {
+                    let result = write(client.clone(), requests, &config).await;
+                    let changes = queue.lock().finish_write(&config, result, now().instant);
                     notify(changes, observer);
                 }
                 Err(Some(due)) => timeout_at(due.into(), wake.notified()).await.unwrap_or_default(),
@@ -134,27 +133,27 @@ impl Store {
 
 /// Tries to write a Secret. An existing Secret with the same content is a success. `client` must not retry requests,
 /// because the store does.
-async fn write(client: Client, requests: &ApiRequests, draft: &Draft) -> WriteResult {
-    let secrets: Api<Secret> = Api::namespaced(client, &draft.key.namespace);
+async fn write(client: Client, requests: &ApiRequests, config: &RedactedConfig) -> WriteResult {
+    let secrets: Api<Secret> = Api::namespaced(client, &config.key.namespace);
     let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
-    let is_stored = match requests.write(secrets.create(&parameters, &draft.secret)).await {
+    let is_stored = match requests.write(secrets.create(&parameters, &config.secret)).await {
         Err(RequestError::AlreadyExists) => {
-            let existing = requests.send(secrets.get(&draft.key.name)).await;
-            existing.map(|found| found.type_ == draft.secret.type_ && found.data == draft.secret.data)
+            let existing = requests.send(secrets.get(&config.key.name)).await;
+            existing.map(|found| found.type_ == config.secret.type_ && found.data == config.secret.data)
         }
         created => created.map(|_| true),
     };
     match is_stored {
         Ok(true) => WriteResult::Done,
         Ok(false) => {
-            tracing::warn!(secret = %draft.key, "a Secret with this name has different content; delete it");
+            tracing::warn!(secret = %config.key, "a Secret with this name has different content; delete it");
             WriteResult::Occupied
         }
         Err(RequestError::Throttled { .. } | RequestError::Unreachable(_) | RequestError::NoAnswer) => {
             WriteResult::Postponed
         }
         Err(error) => {
-            tracing::warn!(secret = %draft.key, %error, "cannot store an effective configuration; retrying");
+            tracing::warn!(secret = %config.key, %error, "cannot store an effective configuration; retrying");
             WriteResult::Refused
         }
     }

@@ -228,7 +228,7 @@ mod tests {
             partition::Threshold,
         },
         revisions::{
-            connection_settings::CredentialReference,
+            connection_settings::SourceReference,
             credentials::{Credential, CredentialKind, Credentials},
             revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile, SecretContent},
         },
@@ -412,7 +412,7 @@ mod tests {
         let settings = serde_json::json!({"name": "edge", "endpoint": "wss://a", "certificate": "none",
             "headers": [{"name": "A", "reference": {"kind": "Secret", "name": "t", "key": "k"}}], "heartbeatSeconds": 30});
         let value = Credential { kind: CredentialKind::Value, value: "one".into() };
-        let values = BTreeMap::from([(CredentialReference::secret("t", "k"), value)]);
+        let values = BTreeMap::from([(SourceReference::secret("t", "k"), value)]);
         for (case, body, template, origin) in [
             ("given", "a", TemplateMode::Disabled, ContentOrigin::Inline),
             ("a template fails", "{{ agent.attributes.gpu }}", TemplateMode::Jinja, ContentOrigin::Inline),

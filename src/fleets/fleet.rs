@@ -302,7 +302,7 @@ mod tests {
     use crate::{
         api::remote_config::{ConfigFormat, TemplateMode},
         revisions::{
-            connection_settings::CredentialReference,
+            connection_settings::SourceReference,
             credentials::{Credential, CredentialKind},
             revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
         },
@@ -393,7 +393,7 @@ mod tests {
         let fleet = FleetEntry::new(&fleet, offering).unwrap();
         assert_eq!(fleet.redact("old-canary, new-canary, other"), "[redacted], [redacted], other");
         let value = Credential { kind: CredentialKind::Value, value: "Bearer token-canary".into() };
-        let values = BTreeMap::from([(CredentialReference::secret("edge-token", "header"), value)]);
+        let values = BTreeMap::from([(SourceReference::secret("edge-token", "header"), value)]);
         let bare = FleetEntry { offering: Offering::NoRevision, ..fleet.clone() };
         let rotated = FleetEntry { credentials: Some(Arc::new(Credentials::new("uid", &values))), ..fleet.clone() };
         assert_eq!(rotated.redact("old-canary, token-canary"), "[redacted], [redacted]");

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    connection_settings::{CredentialReference, FrozenConnectionSettings, to_revision_settings},
+    connection_settings::{RevisionConnectionSettings, SourceReference, to_revision_settings},
     references::ResolvedReferences,
     revision::{MAX_ENTRIES, Revision, RevisionEntry, SecretContent},
     revision_secret::PackedRevision,
@@ -27,7 +27,7 @@ pub trait FleetInput {
     /// Returns the names of the objects of this kind that a fleet uses.
     fn named_by(fleet: &AgentFleetSpec) -> Vec<&String>;
     /// Returns the object's references to ConfigMaps and Secrets.
-    fn references(&self) -> BTreeSet<CredentialReference>;
+    fn references(&self) -> BTreeSet<SourceReference>;
 }
 
 impl FleetInput for RemoteConfig {
@@ -35,7 +35,7 @@ impl FleetInput for RemoteConfig {
         fleet.remote_configs.iter().map(|entry| &entry.name).collect()
     }
 
-    fn references(&self) -> BTreeSet<CredentialReference> {
+    fn references(&self) -> BTreeSet<SourceReference> {
         references(&self.spec)
     }
 }
@@ -45,8 +45,8 @@ impl FleetInput for ConnectionSettings {
         fleet.connection_settings.iter().map(|reference| &reference.name).collect()
     }
 
-    fn references(&self) -> BTreeSet<CredentialReference> {
-        to_revision_settings("", &self.spec.opamp).iter().flat_map(FrozenConnectionSettings::references).collect()
+    fn references(&self) -> BTreeSet<SourceReference> {
+        to_revision_settings("", &self.spec.opamp).iter().flat_map(RevisionConnectionSettings::references).collect()
     }
 }
 
@@ -66,7 +66,7 @@ pub struct Compiled {
     pub revision: PackedRevision,
     /// The connection settings of the revision. The credentials that they reference must be stored before the revision
     /// is offered.
-    pub settings: Option<FrozenConnectionSettings>,
+    pub settings: Option<RevisionConnectionSettings>,
     /// Possible mistakes in the inputs.
     pub warnings: Vec<Warning>,
 }
@@ -134,7 +134,7 @@ fn compile_files(
 fn compile_settings(
     fleet: &AgentFleetSpec,
     named: &NamedInputs,
-) -> Result<Option<FrozenConnectionSettings>, FleetFault> {
+) -> Result<Option<RevisionConnectionSettings>, FleetFault> {
     let Some(name) = ConnectionSettings::named_by(fleet).pop() else { return Ok(None) };
     let missing = || (FleetReason::ConnectionSettingsNotFound, format!("ConnectionSettings {name} does not exist"));
     let settings = to_revision_settings(name, &named.connection_settings.get(name).ok_or_else(missing)?.spec.opamp);
@@ -188,7 +188,7 @@ mod tests {
                 let spec = serde_json::from_value(spec.clone()).unwrap();
                 ((*name).to_owned(), Arc::new(RemoteConfig::new(name, spec)))
             });
-            let token = CredentialReference::secret("s", "token");
+            let token = SourceReference::secret("s", "token");
             Self {
                 remote_configs: remote_configs.collect(),
                 bodies: BTreeMap::from([(token, Ok(Credential::new(Bytes::from_static(b"canary"), None)))]),
@@ -366,8 +366,8 @@ mod tests {
         namespace.settings = Some(settings("wss://a"));
         let with = namespace.compile(json!([{"name": "z"}])).unwrap();
         assert_ne!(with.revision.hash(), without.revision.hash());
-        let references: Vec<_> = with.settings.iter().flat_map(FrozenConnectionSettings::references).collect();
-        assert_eq!(references, [CredentialReference::secret("t", "header")]);
+        let references: Vec<_> = with.settings.iter().flat_map(RevisionConnectionSettings::references).collect();
+        assert_eq!(references, [SourceReference::secret("t", "header")]);
         namespace.settings = Some(settings("wss://b"));
         assert_ne!(namespace.compile(json!([{"name": "z"}])).unwrap().revision.hash(), with.revision.hash());
     }

@@ -41,7 +41,7 @@ impl fmt::Display for SourceKind {
 
 /// A reference to a key of a ConfigMap or Secret in the fleet's namespace.
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub struct CredentialReference {
+pub struct SourceReference {
     /// The kind of the object.
     pub kind: SourceKind,
     /// The name of the object.
@@ -50,7 +50,7 @@ pub struct CredentialReference {
     pub key: String,
 }
 
-impl CredentialReference {
+impl SourceReference {
     /// Creates a reference to a key of a Secret.
     #[must_use]
     pub fn secret(name: impl Into<String>, key: impl Into<String>) -> Self {
@@ -68,7 +68,7 @@ impl CredentialReference {
     }
 }
 
-impl fmt::Display for CredentialReference {
+impl fmt::Display for SourceReference {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { kind, name, key } = self;
         write!(formatter, "key {key} of {kind} {name}")
@@ -78,23 +78,23 @@ impl fmt::Display for CredentialReference {
 /// A copy of `spec.opamp` of a `ConnectionSettings` object, as stored in a revision.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct FrozenConnectionSettings {
+pub struct RevisionConnectionSettings {
     /// The name of the `ConnectionSettings` object.
     pub name: String,
     /// The URL of the server.
     pub endpoint: String,
     /// The HTTP headers, in the order in which the agent sends them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub headers: Vec<FrozenHeader>,
+    pub headers: Vec<RevisionHeader>,
     /// The client certificate that the agent uses.
-    pub certificate: FrozenCertificate,
+    pub certificate: RevisionCertificate,
     /// How the agent verifies the server. If `None`, the agent trusts its system's CAs and, for this operator's own
     /// listener, the CA of the listener's certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tls: Option<FrozenTls>,
+    pub tls: Option<RevisionTls>,
     /// The proxy that the agent connects through. If `None`, the agent keeps its current proxy settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub proxy: Option<FrozenProxy>,
+    pub proxy: Option<RevisionProxy>,
     /// The heartbeat interval in seconds. 0 disables heartbeats.
     pub heartbeat_seconds: u64,
 }
@@ -102,7 +102,7 @@ pub struct FrozenConnectionSettings {
 /// An HTTP header.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct FrozenHeader {
+pub struct RevisionHeader {
     /// The name of the header.
     pub name: String,
     /// The value of the header, or a reference to it.
@@ -117,7 +117,7 @@ pub enum HeaderValue {
     /// The `ConnectionSettings` object contains the value.
     Literal(String),
     /// The value is stored under the referenced key.
-    Reference(CredentialReference),
+    Reference(SourceReference),
 }
 
 impl fmt::Debug for HeaderValue {
@@ -133,7 +133,7 @@ impl fmt::Debug for HeaderValue {
 /// The client certificate that an agent uses.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub enum FrozenCertificate {
+pub enum RevisionCertificate {
     /// No client certificate.
     None,
     /// A certificate that the operator issues to each agent.
@@ -145,10 +145,10 @@ pub enum FrozenCertificate {
 /// How an agent verifies the server.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct FrozenTls {
+pub struct RevisionTls {
     /// The CA certificates that the agent trusts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub authorities: Option<CredentialReference>,
+    pub authorities: Option<SourceReference>,
     /// Whether the agent also trusts its system's CAs.
     pub system_authorities: SystemCas,
     /// The minimum TLS version. If `None`, the agent uses its default.
@@ -161,12 +161,12 @@ pub struct FrozenTls {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cipher_suites: Vec<String>,
     /// Whether the agent verifies the server's certificate.
-    pub verification: FrozenVerification,
+    pub verification: RevisionVerification,
 }
 
 /// Whether an agent verifies the server's certificate.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub enum FrozenVerification {
+pub enum RevisionVerification {
     /// The agent verifies the certificate.
     Required,
     /// The agent accepts any certificate.
@@ -176,21 +176,21 @@ pub enum FrozenVerification {
 /// The proxy that an agent connects through.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct FrozenProxy {
+pub struct RevisionProxy {
     /// The address of the proxy: a URL, or host and port.
     pub url: String,
     /// The headers of the CONNECT request, in the order in which the agent sends them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub connect_headers: Vec<FrozenHeader>,
+    pub connect_headers: Vec<RevisionHeader>,
 }
 
 /// A part of the settings that refers to credentials. If it has several references, their values belong together.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum CredentialUse<'a> {
     /// A header with this name, whose value is in a Secret.
-    Header(&'a str, &'a CredentialReference),
+    Header(&'a str, &'a SourceReference),
     /// The CA certificates that the agent uses to verify the server.
-    Authorities(&'a CredentialReference),
+    Authorities(&'a SourceReference),
     /// The client certificate in the Secret with this name, with its private key and, unless it is self-signed, its CA.
     Certificate(&'a str),
 }
@@ -198,17 +198,17 @@ pub enum CredentialUse<'a> {
 impl CredentialUse<'_> {
     /// Returns the references to all values that are needed, most important first.
     #[must_use]
-    pub fn references(&self) -> Vec<CredentialReference> {
+    pub fn references(&self) -> Vec<SourceReference> {
         match self {
             Self::Header(_, reference) | Self::Authorities(reference) => vec![(*reference).clone()],
             Self::Certificate(secret) => [CERTIFICATE_KEY, PRIVATE_KEY_KEY, CA_CERTIFICATE_KEY]
-                .map(|key| CredentialReference::secret(*secret, key))
+                .map(|key| SourceReference::secret(*secret, key))
                 .into(),
         }
     }
 }
 
-impl FrozenConnectionSettings {
+impl RevisionConnectionSettings {
     /// Returns all parts of the settings that refer to credentials.
     pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
         let connect_headers = self.proxy.iter().flat_map(|proxy| &proxy.connect_headers);
@@ -217,81 +217,85 @@ impl FrozenConnectionSettings {
             HeaderValue::Reference(reference) => Some(CredentialUse::Header(&header.name, reference)),
         });
         let certificate = match &self.certificate {
-            FrozenCertificate::None | FrozenCertificate::Issued => None,
-            FrozenCertificate::Secret(name) => Some(CredentialUse::Certificate(name)),
+            RevisionCertificate::None | RevisionCertificate::Issued => None,
+            RevisionCertificate::Secret(name) => Some(CredentialUse::Certificate(name)),
         };
         let authorities = self.tls.as_ref().and_then(|tls| tls.authorities.as_ref()).map(CredentialUse::Authorities);
         headers.chain(certificate).chain(authorities)
     }
 
     /// Returns all references to credentials.
-    pub fn references(&self) -> impl Iterator<Item = CredentialReference> {
+    pub fn references(&self) -> impl Iterator<Item = SourceReference> {
         self.credential_uses().flat_map(|it| it.references())
     }
 
     /// Returns the first reference to a Secret.
     #[must_use]
-    pub fn secret_reference(&self) -> Option<CredentialReference> {
+    pub fn secret_reference(&self) -> Option<SourceReference> {
         self.references().find(|reference| reference.kind == SourceKind::Secret)
     }
 }
 
 /// Copies all settings from the spec and fills in defaults. Returns a message if the spec is incomplete. The CRD
 /// rejects such a spec, but an object may be older than its rules.
-pub fn to_revision_settings(name: &str, spec: &OpampConnection) -> Result<FrozenConnectionSettings, String> {
+pub fn to_revision_settings(name: &str, spec: &OpampConnection) -> Result<RevisionConnectionSettings, String> {
     let proxy = spec.proxy.as_ref().map(|proxy| {
-        headers(&proxy.connect_headers).map(|connect_headers| FrozenProxy { url: proxy.url.clone(), connect_headers })
+        headers(&proxy.connect_headers).map(|connect_headers| RevisionProxy { url: proxy.url.clone(), connect_headers })
     });
-    Ok(FrozenConnectionSettings {
+    Ok(RevisionConnectionSettings {
         name: name.into(),
         endpoint: spec.endpoint.clone(),
         headers: headers(&spec.headers)?,
-        certificate: spec.certificate.as_ref().map_or(Ok(FrozenCertificate::None), certificate)?,
+        certificate: spec.certificate.as_ref().map_or(Ok(RevisionCertificate::None), certificate)?,
         tls: spec.tls.as_ref().map(tls).transpose()?,
         proxy: proxy.transpose()?,
         heartbeat_seconds: spec.heartbeat_interval().as_secs(),
     })
 }
 
-fn headers(headers: &[SettingsHeader]) -> Result<Vec<FrozenHeader>, String> {
+fn headers(headers: &[SettingsHeader]) -> Result<Vec<RevisionHeader>, String> {
     let header = |SettingsHeader { name, value, value_from }: &SettingsHeader| {
         let value = match (value, value_from) {
             (_, Some(source)) => {
                 let key = &source.secret_key_ref;
-                HeaderValue::Reference(CredentialReference::secret(&key.name, &key.key))
+                HeaderValue::Reference(SourceReference::secret(&key.name, &key.key))
             }
             (Some(value), None) => HeaderValue::Literal(value.clone()),
             (None, None) => return Err(format!("header {name} has neither value nor valueFrom")),
         };
-        Ok(FrozenHeader { name: name.clone(), value })
+        Ok(RevisionHeader { name: name.clone(), value })
     };
     headers.iter().map(header).collect()
 }
 
-fn certificate(certificate: &ClientCertificate) -> Result<FrozenCertificate, String> {
+fn certificate(certificate: &ClientCertificate) -> Result<RevisionCertificate, String> {
     match (certificate.source, &certificate.secret_ref) {
-        (CertificateSource::None, _) => Ok(FrozenCertificate::None),
-        (CertificateSource::Issued, _) => Ok(FrozenCertificate::Issued),
-        (CertificateSource::Secret, Some(secret)) => Ok(FrozenCertificate::Secret(secret.name.clone())),
+        (CertificateSource::None, _) => Ok(RevisionCertificate::None),
+        (CertificateSource::Issued, _) => Ok(RevisionCertificate::Issued),
+        (CertificateSource::Secret, Some(secret)) => Ok(RevisionCertificate::Secret(secret.name.clone())),
         (CertificateSource::Secret, None) => Err("the certificate source is Secret, but secretRef is missing".into()),
     }
 }
 
-fn tls(tls: &TlsSettings) -> Result<FrozenTls, String> {
+fn tls(tls: &TlsSettings) -> Result<RevisionTls, String> {
     let TlsSettings { ca_from, system_cas, min_version, max_version, cipher_suites, insecure_skip_verify } = tls;
     let authorities = ca_from.as_ref().map(|source| {
-        CredentialReference::of(source.config_map_key_ref.as_ref(), source.secret_key_ref.as_ref())
+        SourceReference::of(source.config_map_key_ref.as_ref(), source.secret_key_ref.as_ref())
             .ok_or("caFrom has neither configMapKeyRef nor secretKeyRef")
     });
     let default = if ca_from.is_some() { SystemCas::Ignored } else { SystemCas::Trusted };
     let version = |version: TlsVersion| version.as_str().to_owned();
-    Ok(FrozenTls {
+    Ok(RevisionTls {
         authorities: authorities.transpose()?,
         system_authorities: system_cas.unwrap_or(default),
         min_version: min_version.map(version),
         max_version: max_version.map(version),
         cipher_suites: cipher_suites.clone(),
-        verification: if *insecure_skip_verify { FrozenVerification::Skipped } else { FrozenVerification::Required },
+        verification: if *insecure_skip_verify {
+            RevisionVerification::Skipped
+        } else {
+            RevisionVerification::Required
+        },
     })
 }
 
@@ -301,18 +305,18 @@ mod tests {
 
     use super::*;
 
-    fn frozen(spec: Value) -> Result<FrozenConnectionSettings, String> {
+    fn converted(spec: Value) -> Result<RevisionConnectionSettings, String> {
         to_revision_settings("edge", &serde_json::from_value(spec).expect("a spec"))
     }
 
     #[test]
     fn omitted_connection_settings_fields_get_their_defaults() {
-        let settings = frozen(json!({"endpoint": "wss://a"})).expect("it is complete");
-        let expected = FrozenConnectionSettings {
+        let settings = converted(json!({"endpoint": "wss://a"})).expect("it is complete");
+        let expected = RevisionConnectionSettings {
             name: "edge".into(),
             endpoint: "wss://a".into(),
             headers: Vec::new(),
-            certificate: FrozenCertificate::None,
+            certificate: RevisionCertificate::None,
             tls: None,
             proxy: None,
             heartbeat_seconds: 30,
@@ -324,7 +328,7 @@ mod tests {
     fn frozen_settings_contain_every_specified_field() {
         let reference = |name: &str, key: &str| json!({"secretKeyRef": {"name": name, "key": key}});
         let header = json!({"name": "Authorization", "valueFrom": reference("edge-token", "header")});
-        let settings = frozen(json!({
+        let settings = converted(json!({
             "endpoint": "wss://a",
             "headers": [{"name": "X", "value": "1"}, header],
             "certificate": {"source": "Secret", "secretRef": {"name": "client"}},
@@ -335,25 +339,25 @@ mod tests {
         }))
         .expect("it is complete");
         let literal =
-            |name: &str, value: &str| FrozenHeader { name: name.into(), value: HeaderValue::Literal(value.into()) };
-        let token = CredentialReference::secret("edge-token", "header");
-        let expected = FrozenConnectionSettings {
+            |name: &str, value: &str| RevisionHeader { name: name.into(), value: HeaderValue::Literal(value.into()) };
+        let token = SourceReference::secret("edge-token", "header");
+        let expected = RevisionConnectionSettings {
             name: "edge".into(),
             endpoint: "wss://a".into(),
             headers: vec![
                 literal("X", "1"),
-                FrozenHeader { name: "Authorization".into(), value: HeaderValue::Reference(token) },
+                RevisionHeader { name: "Authorization".into(), value: HeaderValue::Reference(token) },
             ],
-            certificate: FrozenCertificate::Secret("client".into()),
-            tls: Some(FrozenTls {
-                authorities: Some(CredentialReference::secret("corp-ca", "ca.crt")),
+            certificate: RevisionCertificate::Secret("client".into()),
+            tls: Some(RevisionTls {
+                authorities: Some(SourceReference::secret("corp-ca", "ca.crt")),
                 system_authorities: SystemCas::Ignored,
                 min_version: Some("1.2".into()),
                 max_version: Some("1.3".into()),
                 cipher_suites: vec!["TLS_AES_128_GCM_SHA256".into()],
-                verification: FrozenVerification::Skipped,
+                verification: RevisionVerification::Skipped,
             }),
-            proxy: Some(FrozenProxy { url: "127.0.0.1:8443".into(), connect_headers: vec![literal("Y", "2")] }),
+            proxy: Some(RevisionProxy { url: "127.0.0.1:8443".into(), connect_headers: vec![literal("Y", "2")] }),
             heartbeat_seconds: 90,
         };
         assert_eq!(settings, expected);
@@ -369,7 +373,7 @@ mod tests {
             ("both wanted", json!({"caFrom": config_map, "systemCAs": "Trusted"}), Trusted),
             ("none wanted", json!({"systemCAs": "Ignored"}), Ignored),
         ] {
-            let settings = frozen(json!({"endpoint": "wss://a", "tls": tls})).expect("it is complete");
+            let settings = converted(json!({"endpoint": "wss://a", "tls": tls})).expect("it is complete");
             assert_eq!(settings.tls.map(|tls| tls.system_authorities), Some(expected), "{case}");
         }
     }
@@ -386,7 +390,7 @@ mod tests {
         ] {
             let mut spec = json!({"endpoint": "wss://a"});
             spec.as_object_mut().expect("an object").extend(fields.as_object().expect("an object").clone());
-            assert_eq!(frozen(spec), Err(expected.into()));
+            assert_eq!(converted(spec), Err(expected.into()));
         }
     }
 }

@@ -17,7 +17,7 @@ use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{Resource, ResourceExt};
 use opamp::offers::OfferHash;
 
-use super::{connection_settings::CredentialReference, revision_secret::owned_secret, secret_redactor::SecretRedactor};
+use super::{connection_settings::SourceReference, revision_secret::owned_secret, secret_redactor::SecretRedactor};
 use crate::api::{agent_fleet::AgentFleet, enrollment::ENROLLMENT_TOKEN_TYPE};
 
 /// The type of the Secrets that hold credentials.
@@ -82,7 +82,7 @@ pub struct Credentials {
 impl Credentials {
     /// Creates the credentials of the fleet with the UID `owner`.
     #[must_use]
-    pub fn new(owner: &str, values: &BTreeMap<CredentialReference, Credential>) -> Self {
+    pub fn new(owner: &str, values: &BTreeMap<SourceReference, Credential>) -> Self {
         let entries = values.iter().map(|(reference, credential)| (digest(reference), credential.clone()));
         Self::from_entries(owner.into(), entries.collect())
     }
@@ -116,19 +116,19 @@ impl Credentials {
 
     /// Returns the value for a reference, unless it is empty.
     #[must_use]
-    pub fn get(&self, reference: &CredentialReference) -> Option<&Bytes> {
+    pub fn get(&self, reference: &SourceReference) -> Option<&Bytes> {
         self.credential(reference).map(|credential| &credential.value).filter(|value| !value.is_empty())
     }
 
     /// Returns the credential for a reference.
     #[must_use]
-    pub fn credential(&self, reference: &CredentialReference) -> Option<&Credential> {
+    pub fn credential(&self, reference: &SourceReference) -> Option<&Credential> {
         self.entries.get(&digest(reference))
     }
 
     /// Returns whether a reference points to an enrollment token, or did before the token was deleted.
     #[must_use]
-    pub fn is_enrollment_token(&self, reference: &CredentialReference) -> bool {
+    pub fn is_enrollment_token(&self, reference: &SourceReference) -> bool {
         self.credential(reference).is_some_and(|credential| credential.kind == CredentialKind::EnrollmentToken)
     }
 
@@ -155,7 +155,7 @@ impl Credentials {
     /// Creates the Secret in the fleet's namespace, owned by the fleet. An annotation lists the keys of these
     /// `references`.
     #[must_use]
-    pub fn to_secret(&self, fleet: &AgentFleet, references: &BTreeSet<CredentialReference>) -> Secret {
+    pub fn to_secret(&self, fleet: &AgentFleet, references: &BTreeSet<SourceReference>) -> Secret {
         let explained =
             references.iter().map(|reference| (digest(reference), reference)).filter_map(|(digest, reference)| {
                 let credential = self.entries.get(&digest)?;
@@ -190,8 +190,8 @@ fn parse_entry(key: &str, value: &[u8]) -> Option<(String, Credential)> {
 
 /// Returns the hexadecimal SHA-256 hash of a reference: its kind, name and key, separated by zero bytes. None of them
 /// can contain a zero byte.
-fn digest(reference: &CredentialReference) -> String {
-    let CredentialReference { kind, name, key } = reference;
+fn digest(reference: &SourceReference) -> String {
+    let SourceReference { kind, name, key } = reference;
     OfferHash::of(format!("{kind}\0{name}\0{key}").as_bytes()).to_string()
 }
 
@@ -209,12 +209,12 @@ mod tests {
 
     const UID: &str = "0c1d2e3f-4a5b-6c7d-8e9f-000000000000";
 
-    fn header() -> CredentialReference {
-        CredentialReference::secret("edge-token", "header")
+    fn header() -> SourceReference {
+        SourceReference::secret("edge-token", "header")
     }
 
-    fn password() -> CredentialReference {
-        CredentialReference::secret("proxy", "header")
+    fn password() -> SourceReference {
+        SourceReference::secret("proxy", "header")
     }
 
     fn credentials() -> Credentials {
@@ -257,7 +257,7 @@ mod tests {
         assert_eq!(read, credentials());
         assert_eq!(read.get(&header()).map(|value| &value[..]), Some(&b"Bearer token-canary"[..]));
         assert_eq!((read.is_enrollment_token(&header()), read.is_enrollment_token(&password())), (true, false));
-        assert_eq!(read.get(&CredentialReference::secret("edge-token", "other")), None);
+        assert_eq!(read.get(&SourceReference::secret("edge-token", "other")), None);
         assert_eq!(stored(), stored(), "the same values give the same bytes");
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-pub use super::connection_settings::{CredentialReference, SourceKind};
+pub use super::connection_settings::{SourceKind, SourceReference};
 use super::credentials::Credential;
 
 /// Why a reference cannot be resolved.
@@ -19,7 +19,7 @@ pub enum UnresolvedReference {
 impl UnresolvedReference {
     /// Returns the message for a condition.
     #[must_use]
-    pub fn describe(&self, CredentialReference { kind, name, key }: &CredentialReference) -> String {
+    pub fn describe(&self, SourceReference { kind, name, key }: &SourceReference) -> String {
         match self {
             Self::Object => format!("{kind} {name} does not exist"),
             Self::Key => format!("{kind} {name} has no key {key}"),
@@ -29,9 +29,9 @@ impl UnresolvedReference {
 }
 
 /// The result of each reference.
-pub type ResolvedReferences = BTreeMap<CredentialReference, Result<Credential, UnresolvedReference>>;
+pub type ResolvedReferences = BTreeMap<SourceReference, Result<Credential, UnresolvedReference>>;
 
 /// Returns the result of a reference. If it is not in the map, its object does not exist.
-pub fn lookup(reference: &CredentialReference, found: &ResolvedReferences) -> Result<Credential, UnresolvedReference> {
+pub fn lookup(reference: &SourceReference, found: &ResolvedReferences) -> Result<Credential, UnresolvedReference> {
     found.get(reference).cloned().unwrap_or(Err(UnresolvedReference::Object))
 }

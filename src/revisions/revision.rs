@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{connection_settings::FrozenConnectionSettings, yaml::Quoting};
+use super::{connection_settings::RevisionConnectionSettings, yaml::Quoting};
 use crate::api::{
     remote_config::{ConfigFormat, TemplateMode},
     selector::AttributeSelector,
@@ -55,7 +55,7 @@ pub struct Revision {
     /// The OpAMP connection settings for the agents. `None` leaves their connection unchanged. Omitted if `None`, so
     /// that revisions without settings keep their hashes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub opamp: Option<FrozenConnectionSettings>,
+    pub opamp: Option<RevisionConnectionSettings>,
 }
 
 /// The files of one `RemoteConfig`, and the agents that receive them.
@@ -243,8 +243,8 @@ mod tests {
             selector::{AttributeOperator, AttributeRequirement},
         },
         revisions::connection_settings::{
-            CredentialReference, FrozenCertificate, FrozenHeader, FrozenProxy, FrozenTls, FrozenVerification,
-            HeaderValue,
+            HeaderValue, RevisionCertificate, RevisionHeader, RevisionProxy, RevisionTls, RevisionVerification,
+            SourceReference,
         },
     };
 
@@ -324,26 +324,26 @@ mod tests {
     }
 
     /// Settings with one field of each kind.
-    fn settings() -> FrozenConnectionSettings {
-        let secret = |name: &str, key: &str| CredentialReference::secret(name, key);
-        let header = |name: &str, value| FrozenHeader { name: name.into(), value };
-        FrozenConnectionSettings {
+    fn settings() -> RevisionConnectionSettings {
+        let secret = |name: &str, key: &str| SourceReference::secret(name, key);
+        let header = |name: &str, value| RevisionHeader { name: name.into(), value };
+        RevisionConnectionSettings {
             name: "edge".into(),
             endpoint: "wss://a".into(),
             headers: vec![
                 header("X", HeaderValue::Literal("1".into())),
                 header("Authorization", HeaderValue::Reference(secret("edge-token", "header"))),
             ],
-            certificate: FrozenCertificate::Secret("client".into()),
-            tls: Some(FrozenTls {
+            certificate: RevisionCertificate::Secret("client".into()),
+            tls: Some(RevisionTls {
                 authorities: None,
                 system_authorities: SystemCas::Trusted,
                 min_version: None,
                 max_version: None,
                 cipher_suites: Vec::new(),
-                verification: FrozenVerification::Required,
+                verification: RevisionVerification::Required,
             }),
-            proxy: Some(FrozenProxy { url: "127.0.0.1:8443".into(), connect_headers: Vec::new() }),
+            proxy: Some(RevisionProxy { url: "127.0.0.1:8443".into(), connect_headers: Vec::new() }),
             heartbeat_seconds: 30,
         }
     }

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use crate::{
     certificates::certificate_secret::{AgentCertificate, IssuedCertificateBundle},
     fleets::offers::connection_settings::{MemberConnectionSettings, ResolvedConnectionSettings},
-    revisions::{connection_settings::FrozenCertificate, revision::SecretContent},
+    revisions::{connection_settings::RevisionCertificate, revision::SecretContent},
 };
 
 /// The connection settings that an agent is offered.
@@ -58,7 +58,7 @@ pub fn create_offer(
     recipient: Recipient,
     authorities_of: impl FnOnce(&str) -> Option<String>,
 ) -> SettingsOffer {
-    let issued = issued.filter(|_| connection.settings.certificate == FrozenCertificate::Issued);
+    let issued = issued.filter(|_| connection.settings.certificate == RevisionCertificate::Issued);
     // An agent that has requested a certificate accepts the settings that contain it, whatever capabilities it reports
     // (AMB-32).
     if issued.is_none() && !recipient.capabilities.has(Capability::AcceptsOpAmpConnectionSettings) {
@@ -131,14 +131,14 @@ mod tests {
             serial::Serial,
         },
         kubernetes::ObjectKey,
-        revisions::connection_settings::{CredentialReference, FrozenConnectionSettings, FrozenHeader, HeaderValue},
+        revisions::connection_settings::{HeaderValue, RevisionConnectionSettings, RevisionHeader, SourceReference},
     };
 
     const TAKES: u64 =
         Capability::AcceptsOpAmpConnectionSettings as u64 | Capability::ReportsConnectionSettingsStatus as u64;
 
-    fn connection(certificate: FrozenCertificate, secrets: SecretContent) -> MemberConnectionSettings {
-        let settings = FrozenConnectionSettings {
+    fn connection(certificate: RevisionCertificate, secrets: SecretContent) -> MemberConnectionSettings {
+        let settings = RevisionConnectionSettings {
             name: "edge".into(),
             endpoint: "wss://opamp.example.com/v1/opamp".into(),
             headers: Vec::new(),
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn offer_contains_issued_certificate_and_operator_generated_key() {
         // AMB-30, CON-18, CSR-06
-        let (asked, none) = (FrozenCertificate::Issued, FrozenCertificate::None);
+        let (asked, none) = (RevisionCertificate::Issued, RevisionCertificate::None);
         for (case, certificate, key, expected) in [
             ("the agent's own key", &asked, None, Some(("the chain", "", "the CA"))),
             ("the operator's", &asked, Some("the key"), Some(("the chain", "the key", "the CA"))),
@@ -220,13 +220,13 @@ mod tests {
 
     #[test]
     fn incomplete_settings_are_withheld_with_a_reason() {
-        let asked = |secrets| connection(FrozenCertificate::Issued, secrets);
-        let mut token = connection(FrozenCertificate::None, SecretContent::Offered);
-        let reference = CredentialReference::secret("token", "header");
-        let header = FrozenHeader { name: "Authorization".into(), value: HeaderValue::Reference(reference) };
-        token.settings = Arc::new(FrozenConnectionSettings {
+        let asked = |secrets| connection(RevisionCertificate::Issued, secrets);
+        let mut token = connection(RevisionCertificate::None, SecretContent::Offered);
+        let reference = SourceReference::secret("token", "header");
+        let header = RevisionHeader { name: "Authorization".into(), value: HeaderValue::Reference(reference) };
+        token.settings = Arc::new(RevisionConnectionSettings {
             headers: vec![header],
-            ..FrozenConnectionSettings::clone(&token.settings)
+            ..RevisionConnectionSettings::clone(&token.settings)
         });
         let missing = "ConnectionSettings edge: key header of Secret token is missing or invalid";
         let plain = "ConnectionSettings edge contains a private key, which cannot be sent because the operator serves \
@@ -247,10 +247,10 @@ mod tests {
     fn agent_without_the_capability_gets_settings_only_on_request() {
         // CON-04, AMB-32
         let connection = |certificate| connection(certificate, SecretContent::Offered);
-        assert!(matches!(joined(&connection(FrozenCertificate::None), None, 0), SettingsOffer::Nothing));
-        assert!(matches!(joined(&connection(FrozenCertificate::Issued), None, 0), SettingsOffer::Nothing));
+        assert!(matches!(joined(&connection(RevisionCertificate::None), None, 0), SettingsOffer::Nothing));
+        assert!(matches!(joined(&connection(RevisionCertificate::Issued), None, 0), SettingsOffer::Nothing));
         assert!(matches!(
-            joined(&connection(FrozenCertificate::Issued), Some(&issued(None)), 0),
+            joined(&connection(RevisionCertificate::Issued), Some(&issued(None)), 0),
             SettingsOffer::Offered(_)
         ));
     }

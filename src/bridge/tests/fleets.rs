@@ -70,7 +70,7 @@ impl FleetEntry {
     }
 
     /// Offers these connection settings and a file with this text to every agent.
-    pub(super) fn connecting(self, text: &str, settings: frozen::FrozenConnectionSettings) -> Self {
+    pub(super) fn connecting(self, text: &str, settings: frozen::RevisionConnectionSettings) -> Self {
         let revision = Revision { opamp: Some(settings), ..with_file(text, ContentOrigin::Inline) };
         self.giving_revision(revision)
     }

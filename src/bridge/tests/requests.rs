@@ -31,11 +31,11 @@ use crate::{
     },
     fleets::FleetEntry,
     kubernetes::ObjectKey,
-    revisions::connection_settings::FrozenCertificate,
+    revisions::connection_settings::RevisionCertificate,
 };
 
 fn issuing() -> FleetEntry {
-    edge(FrozenCertificate::Issued, "Bearer token-canary")
+    edge(RevisionCertificate::Issued, "Bearer token-canary")
 }
 
 fn issuing_after_approval() -> FleetEntry {
@@ -149,7 +149,7 @@ async fn invalid_certificate_request_is_rejected_at_once_and_not_stored() {
 
 #[tokio::test(start_paused = true)]
 async fn certificate_request_is_rejected_if_the_fleet_issues_none() {
-    let replica = Replica::alone(vec![edge(FrozenCertificate::None, "Bearer token-canary")]);
+    let replica = Replica::alone(vec![edge(RevisionCertificate::None, "Bearer token-canary")]);
     let (socket, mut agent) = (by_token(&replica), able());
     let reply = socket.send_one(&asking(agent.report(), csr(&key(), None)));
     let why = "the certificate request (CSR) was refused: fleet edge does not issue certificates";
@@ -333,7 +333,7 @@ async fn certificate_capability_does_not_change_while_no_fleet_matches() {
     replica.publish(vec![issuing()]);
     socket.due();
     assert_eq!(socket.send_one(&agent.heartbeat()).capabilities, 0, "nothing new");
-    replica.publish(vec![edge(FrozenCertificate::None, "Bearer token-canary")]);
+    replica.publish(vec![edge(RevisionCertificate::None, "Bearer token-canary")]);
     let answers: Vec<_> = socket.due().iter().map(|message| message.capabilities & SERVED).collect();
     assert_eq!(answers, [0], "the new settings of the fleet change the capability");
 }

@@ -26,7 +26,7 @@ use crate::{
     fleets::FleetEntry,
     revisions::{
         connection_settings::{
-            CredentialReference, FrozenCertificate, FrozenConnectionSettings, FrozenHeader, HeaderValue,
+            HeaderValue, RevisionCertificate, RevisionConnectionSettings, RevisionHeader, SourceReference,
         },
         credentials::{Credential, CredentialKind, Credentials},
     },
@@ -36,11 +36,11 @@ use crate::{
 pub(super) const SERVED: u64 = 0x40;
 
 /// Returns the fleet `edge` in `telemetry`, whose agents send this token and another header.
-pub(super) fn edge(certificate: FrozenCertificate, token: &str) -> FleetEntry {
-    let reference = |name: &str| CredentialReference::secret(name, "header");
+pub(super) fn edge(certificate: RevisionCertificate, token: &str) -> FleetEntry {
+    let reference = |name: &str| SourceReference::secret(name, "header");
     let header =
-        |name: &str, secret| FrozenHeader { name: name.into(), value: HeaderValue::Reference(reference(secret)) };
-    let settings = FrozenConnectionSettings {
+        |name: &str, secret| RevisionHeader { name: name.into(), value: HeaderValue::Reference(reference(secret)) };
+    let settings = RevisionConnectionSettings {
         name: "edge".into(),
         endpoint: "wss://opamp.example.com/v1/opamp".into(),
         headers: vec![header("Authorization", "token"), header("X-Key", "key")],
@@ -62,7 +62,7 @@ pub(super) fn edge(certificate: FrozenCertificate, token: &str) -> FleetEntry {
 
 /// Returns the same fleet without a certificate.
 pub(super) fn plain(token: &str) -> Vec<FleetEntry> {
-    vec![edge(FrozenCertificate::None, token)]
+    vec![edge(RevisionCertificate::None, token)]
 }
 
 /// Returns an agent that accepts connection settings and reports their status.
@@ -263,7 +263,7 @@ async fn failed_settings_are_offered_again_only_on_a_users_request() {
 #[tokio::test(start_paused = true)]
 async fn missing_secret_value_withholds_the_settings_with_a_reason() {
     let incomplete = || {
-        let mut fleet = edge(FrozenCertificate::None, "Bearer token-canary");
+        let mut fleet = edge(RevisionCertificate::None, "Bearer token-canary");
         fleet.credentials = None;
         vec![fleet]
     };
@@ -282,7 +282,7 @@ async fn missing_secret_value_withholds_the_settings_with_a_reason() {
 
 #[tokio::test(start_paused = true)]
 async fn agent_without_a_fleet_is_offered_no_new_settings() {
-    let elsewhere = |token| vec![edge(FrozenCertificate::None, token).selecting("windows")];
+    let elsewhere = |token| vec![edge(RevisionCertificate::None, token).selecting("windows")];
     let replica = Replica::alone(plain("Bearer token-canary"));
     let (socket, mut agent) = (by_token(&replica), able());
     let (hash, _) = settings(&socket.send_one(&agent.report())).expect("settings");
@@ -299,10 +299,10 @@ async fn agent_without_a_fleet_is_offered_no_new_settings() {
 async fn heartbeats_cannot_be_disabled_over_http() {
     // HB-03, AMB-10
     let replica = Replica::alone({
-        let mut fleet = edge(FrozenCertificate::None, "Bearer token-canary");
-        let quiet = FrozenConnectionSettings {
+        let mut fleet = edge(RevisionCertificate::None, "Bearer token-canary");
+        let quiet = RevisionConnectionSettings {
             heartbeat_seconds: 0,
-            ..FrozenConnectionSettings::clone(
+            ..RevisionConnectionSettings::clone(
                 fleet.revisions().next().and_then(|revision| revision.settings()).expect("settings"),
             )
         };
@@ -321,7 +321,7 @@ async fn heartbeats_cannot_be_disabled_over_http() {
 async fn operator_generated_key_is_offered_to_its_agent_and_kept_secret() {
     // AMB-30, CON-24
     let (leader, replica) =
-        (Leader::new(), Replica::alone(vec![edge(FrozenCertificate::Issued, "Bearer token-canary")]));
+        (Leader::new(), Replica::alone(vec![edge(RevisionCertificate::Issued, "Bearer token-canary")]));
     leader.trusted_by(&replica);
     let (socket, mut agent) = (by_token(&replica), able());
     assert_eq!(settings(&socket.send_one(&agent.report())), None);
@@ -406,7 +406,7 @@ async fn new_server_ca_is_pushed_to_agents_without_certificates() {
 
 #[tokio::test(start_paused = true)]
 async fn pending_certificate_condition_contains_the_cmctl_approve_command() {
-    let mut fleet = edge(FrozenCertificate::Issued, "Bearer token-canary");
+    let mut fleet = edge(RevisionCertificate::Issued, "Bearer token-canary");
     fleet.enrollment.certificates.issuer = CertificateIssuer::CertManager;
     let [name, kind, group] = ["agents", "Issuer", "cert-manager.io"].map(str::to_owned);
     fleet.enrollment.certificates.issuer_ref = Some(IssuerReference { name, kind, group });
@@ -427,7 +427,7 @@ async fn pending_certificate_condition_contains_the_cmctl_approve_command() {
 #[tokio::test(start_paused = true)]
 async fn unchanged_settings_offer_is_created_once() {
     let (leader, replica) =
-        (Leader::new(), Replica::alone(vec![edge(FrozenCertificate::Issued, "Bearer token-canary")]));
+        (Leader::new(), Replica::alone(vec![edge(RevisionCertificate::Issued, "Bearer token-canary")]));
     leader.trusted_by(&replica);
     let (socket, mut agent) = (by_token(&replica), able());
     replica.show_secret(leader.make(&holder(agent.uid)).0);

@@ -9,7 +9,7 @@ use crate::{
     api::agent_fleet::AgentFleet,
     revisions::{
         compile::not_ready_message,
-        connection_settings::{CredentialReference, FrozenConnectionSettings},
+        connection_settings::{RevisionConnectionSettings, SourceReference},
         credentials::{Credentials, credentials_secret_name},
         references::ResolvedReferences,
         validation::credentials::{credentials_to_store, validate},
@@ -50,9 +50,9 @@ pub enum CredentialsSecretChange {
 #[derive(Debug)]
 pub struct ObservedCredentials<'a> {
     /// The settings of the revision that the fleet must offer.
-    pub target: Option<&'a FrozenConnectionSettings>,
+    pub target: Option<&'a RevisionConnectionSettings>,
     /// The settings of the revisions that the fleet offers now.
-    pub served: &'a [&'a FrozenConnectionSettings],
+    pub served: &'a [&'a RevisionConnectionSettings],
     /// Whether [`Self::served`] is complete. Otherwise, this replica has not loaded every revision that the fleet's
     /// status names.
     pub is_complete: bool,
@@ -85,7 +85,7 @@ pub fn plan(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> Credentia
 fn change(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> CredentialsSecretChange {
     let uid = fleet.metadata.uid.as_deref().unwrap_or_default();
     let all = || observed.served.iter().copied().chain(observed.target);
-    let references: BTreeSet<CredentialReference> = all().flat_map(FrozenConnectionSettings::references).collect();
+    let references: BTreeSet<SourceReference> = all().flat_map(RevisionConnectionSettings::references).collect();
     let previous = match observed.stored {
         StoredCredentials::Missing => None,
         StoredCredentials::Known { version, credentials } => Some((version, credentials)),
@@ -135,14 +135,14 @@ mod tests {
     }
 
     /// Returns settings with a header from the Secret with this name.
-    fn settings(secret: &str) -> FrozenConnectionSettings {
+    fn settings(secret: &str) -> RevisionConnectionSettings {
         let header = json!({"name": "Authorization", "valueFrom": {"secretKeyRef": {"name": secret, "key": "header"}}});
         let spec = json!({"endpoint": "wss://a", "headers": [header]});
         to_revision_settings(secret, &serde_json::from_value(spec).expect("a spec")).expect("settings")
     }
 
-    fn header(secret: &str) -> CredentialReference {
-        CredentialReference::secret(secret, "header")
+    fn header(secret: &str) -> SourceReference {
+        SourceReference::secret(secret, "header")
     }
 
     fn credential(value: &str) -> Credential {
@@ -187,8 +187,8 @@ mod tests {
 
     /// The target, the served settings, whether these are complete, the found values, and the stored values.
     type Case<'a> = (
-        Option<&'a FrozenConnectionSettings>,
-        &'a [&'a FrozenConnectionSettings],
+        Option<&'a RevisionConnectionSettings>,
+        &'a [&'a RevisionConnectionSettings],
         bool,
         &'a Values<'a>,
         StoredCredentials,

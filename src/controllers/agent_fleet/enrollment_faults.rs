@@ -1,5 +1,4 @@
-//! Reports problems that other parts of the operator find and users must fix: client CAs that are unusable, and issuers
-//! that do not sign.
+//! Describes unusable client CAs and failing issuers for the conditions of a fleet.
 
 use std::collections::BTreeMap;
 

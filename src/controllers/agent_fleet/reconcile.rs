@@ -28,7 +28,7 @@ use crate::{
     kubernetes::{ObjectKey, RequestError},
     revisions::{
         compile::{CompilationResult, NamedInputs, compile},
-        connection_settings::{FrozenCertificate, FrozenConnectionSettings},
+        connection_settings::{RevisionCertificate, RevisionConnectionSettings},
         credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
         references::{SourceKind, UnresolvedReference},
         revision::Revision,
@@ -153,7 +153,7 @@ async fn plan_credentials(
 ) -> Result<CredentialsPlan, RequestError> {
     let target = revision.as_ref().ok().and_then(|compiled| compiled.settings.as_ref());
     let served: &Vec<_> = &offer.revisions.iter().filter_map(|it| it.settings()).map(AsRef::as_ref).collect();
-    let references = served.iter().copied().chain(target).flat_map(FrozenConnectionSettings::references).collect();
+    let references = served.iter().copied().chain(target).flat_map(RevisionConnectionSettings::references).collect();
     let (uid, found) = (fleet.uid().unwrap_or_default(), &inputs.resolve(&references).await?);
     let stored = &match inputs.content(SourceKind::Secret, &credentials_secret_name(&uid)).await? {
         Ok(content) if content.secret_type.as_deref() == Some(CREDENTIALS_TYPE) => StoredCredentials::Known {
@@ -179,7 +179,7 @@ fn enrollment_faults(
 ) -> Vec<(FleetReason, String)> {
     let (key, target) = (ObjectKey::of(fleet), revision.iter().filter_map(|compiled| compiled.settings.as_ref()));
     let mut settings = offer.revisions.iter().filter_map(|it| it.settings()).map(AsRef::as_ref).chain(target);
-    let needs_issuer = settings.any(|settings| settings.certificate == FrozenCertificate::Issued);
+    let needs_issuer = settings.any(|settings| settings.certificate == RevisionCertificate::Issued);
     let issuer = issuer_fault(&key, &context.replica.certificates.findings.borrow()).filter(|_| needs_issuer);
     let client_ca = client_ca_fault(&key, fleet, &context.replica.unusable_cas.borrow());
     let client_ca = client_ca.map(|why| (FleetReason::ClientCaNotUsable, why));

@@ -24,7 +24,7 @@ use crate::{
     revisions::{
         compile::FleetInput,
         credentials::Credential,
-        references::{CredentialReference, ResolvedReferences, SourceKind, UnresolvedReference},
+        references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference},
     },
 };
 
@@ -40,7 +40,7 @@ pub struct InputSnapshot {
     /// The inputs of the computed result, such as a revision.
     pub versions: InputVersions,
     /// The references in these inputs.
-    pub references: BTreeSet<CredentialReference>,
+    pub references: BTreeSet<SourceReference>,
     /// The objects whose changes trigger a reconcile. The values keep the content of sources in the cache.
     pub tracked: BTreeMap<InputKey, Option<Arc<Source>>>,
     sources: Arc<Sources>,
@@ -113,10 +113,7 @@ impl InputSnapshot {
     }
 
     /// Returns the values of references to tracked sources.
-    pub async fn resolve(
-        &self,
-        references: &BTreeSet<CredentialReference>,
-    ) -> Result<ResolvedReferences, RequestError> {
+    pub async fn resolve(&self, references: &BTreeSet<SourceReference>) -> Result<ResolvedReferences, RequestError> {
         let mut resolved = ResolvedReferences::new();
         for reference in references {
             let value = self.content(reference.kind, &reference.name).await?.and_then(|content| {

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
     use crate::revisions::{
         inspect,
-        references::{CredentialReference, ResolvedReferences, UnresolvedReference},
+        references::{ResolvedReferences, SourceReference, UnresolvedReference},
     };
 
     const NOON: Timestamp = Timestamp::constant(1_800_000_000, 0);
@@ -312,7 +312,7 @@ mod tests {
         let mut unreadable = remote_config("", &json!({"observedGeneration": -1}));
         unreadable.spec.files[0].body_from =
             serde_json::from_value(json!({"secretKeyRef": {"name": "a", "key": "b"}})).unwrap();
-        let refused = (CredentialReference::secret("a", "b"), Err(UnresolvedReference::Unreadable("403".into())));
+        let refused = (SourceReference::secret("a", "b"), Err(UnresolvedReference::Unreadable("403".into())));
         let why = InspectionSummary::of(&inspect(&unreadable.spec, &[refused].into()));
         let (status, events) = applied(&unreadable, &why, &[]);
         assert_eq!(conditions(&status), ["Ready=ReferenceNotReadable", "Reconciling=ReferenceNotReadable"]);

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use opamp::{InstanceUid, messages::AgentConfigFile, reports::EffectiveConfigText};
 use serde_json::json;
 
-use super::secret::Draft;
+use super::secret::RedactedConfig;
 use crate::{
     api::{
         agent_fleet::AgentFleet,
@@ -74,8 +74,8 @@ pub(super) fn text(files: &[(&str, &str)]) -> EffectiveConfigText {
 }
 
 /// Returns a text that is unique for each number.
-pub(super) fn draft(number: usize) -> Draft {
-    Draft::of(&text(&[("", &format!("number: {number}\n"))]), &fleet(), &std::iter::empty()).expect("a draft")
+pub(super) fn draft(number: usize) -> RedactedConfig {
+    RedactedConfig::of(&text(&[("", &format!("number: {number}\n"))]), &fleet(), &std::iter::empty()).expect("a draft")
 }
 
 pub(super) fn agent(number: usize) -> InstanceUid {

@@ -15,13 +15,13 @@ use kube::{
 use super::{
     super::{
         queue::*,
-        secret::{Draft, HASH_ANNOTATION},
+        secret::{HASH_ANNOTATION, RedactedConfig},
     },
     agent, draft,
 };
 use crate::{api::agent::NotStored, kubernetes::ObjectKey};
 
-const TOO_MANY: SubmitResult = SubmitResult::Not(NotStored::TooMany);
+const TOO_MANY: SubmitResult = SubmitResult::Rejected(NotStored::TooMany);
 const REFUSED: Option<NotStored> = Some(NotStored::Refused);
 
 /// A notification: the number of the agent, the number of the text, and why it is not stored.
@@ -80,7 +80,7 @@ impl Bench {
 }
 
 /// Returns the metadata of a written text, as the watch delivers it.
-fn shown(draft: &Draft) -> PartialObjectMeta<Secret> {
+fn shown(draft: &RedactedConfig) -> PartialObjectMeta<Secret> {
     let mut metadata = draft.secret.metadata.clone();
     metadata.resource_version = Some("1".into());
     PartialObjectMeta { metadata, ..PartialObjectMeta::default() }
@@ -96,7 +96,7 @@ fn notifications(result: Vec<EffectiveConfigStorageResult>) -> Vec<Notification>
 }
 
 fn waits(number: usize) -> SubmitResult {
-    SubmitResult::Waits(Arc::from(draft(number).key.name.as_str()))
+    SubmitResult::Queued(Arc::from(draft(number).key.name.as_str()))
 }
 
 fn kept(number: usize) -> SubmitResult {
@@ -180,7 +180,7 @@ fn excess_effective_configs_are_rejected_after_the_initial_list() {
 #[test]
 fn effective_config_queue_holds_at_most_16_mib() {
     let text = super::text(&[("", &format!("a: {}", "x".repeat((256 << 10) - "a: >-\n  \n".len())))]);
-    let draft = Draft::of(&text, &super::fleet(), &std::iter::empty()).expect("a draft");
+    let draft = RedactedConfig::of(&text, &super::fleet(), &std::iter::empty()).expect("a draft");
     let mut bench = Bench::with([]);
     let mut bytes = 0;
     for number in 0..100 {
@@ -262,5 +262,5 @@ fn occupied_secret_name_is_reported_as_refused() {
     other.metadata.annotations.get_or_insert_default().insert(HASH_ANNOTATION.into(), "another".into());
     bench.put(2, 2);
     assert_eq!(notifications(bench.sees(Apply(other)).results), [(2, 2, REFUSED)]);
-    assert_eq!(bench.put(2, 2), SubmitResult::Not(NotStored::Refused));
+    assert_eq!(bench.put(2, 2), SubmitResult::Rejected(NotStored::Refused));
 }

@@ -101,7 +101,7 @@ const CREATE: &str = "POST /api/v1/namespaces/telemetry/secrets";
 async fn agents_with_the_same_effective_config_share_one_secret() {
     let bench = Bench::with(ApiServer::default());
     for by in 0..500 {
-        assert_eq!(bench.put(1, by), SubmitResult::Waits(name(1)));
+        assert_eq!(bench.put(1, by), SubmitResult::Queued(name(1)));
     }
     let notifications = bench.notifications(500).await;
     assert!(notifications.iter().all(|result| *result.secret == *name(1) && result.not_stored.is_none()));

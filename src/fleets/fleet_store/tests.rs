@@ -2,7 +2,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::revisions::{
-    connection_settings::CredentialReference,
+    connection_settings::SourceReference,
     credentials::{Credential, CredentialKind},
     revision::{Revision, RevisionEntry, RevisionHash},
 };
@@ -206,7 +206,7 @@ fn delayed_watch_does_not_undo_a_refresh() {
 fn credentials_of(owner: &str, version: u64, value: &'static str) -> Secret {
     let mut owner_fleet = fleet(1, &json!(null));
     owner_fleet.metadata.uid = Some(owner.into());
-    let reference = CredentialReference::secret("edge-token", "header");
+    let reference = SourceReference::secret("edge-token", "header");
     let value = Credential { kind: CredentialKind::Value, value: value.into() };
     let values = BTreeMap::from([(reference.clone(), value)]);
     let mut secret = Credentials::new(owner, &values).to_secret(&owner_fleet, &BTreeSet::from([reference]));
@@ -217,7 +217,7 @@ fn credentials_of(owner: &str, version: u64, value: &'static str) -> Secret {
 /// Returns the credential that the only fleet offers to its agents.
 fn token(store: &FleetStore) -> Option<String> {
     let entry = &store.fleets.iter().next()?.1.entry;
-    let value = entry.credentials.as_ref()?.get(&CredentialReference::secret("edge-token", "header"))?;
+    let value = entry.credentials.as_ref()?.get(&SourceReference::secret("edge-token", "header"))?;
     Some(String::from_utf8_lossy(value).into())
 }
 

@@ -17,7 +17,7 @@ use crate::{
     api::remote_config::{ConfigFormat, TemplateMode},
     fleets::fleet::{AnonymousNamespaces, Offering},
     revisions::{
-        connection_settings::CredentialReference,
+        connection_settings::SourceReference,
         credentials::{Credential, CredentialKind, Credentials},
         revision::{ContentOrigin, RevisionEntry, RevisionFile, SecretContent},
     },
@@ -161,8 +161,8 @@ fn watch(watchers: &broadcast::Sender<String>) -> Response<BoxBody<Bytes, Infall
     Response::new(BodyExt::boxed(StreamBody::new(events)))
 }
 
-fn token() -> CredentialReference {
-    CredentialReference::secret("edge-token", "header")
+fn token() -> SourceReference {
+    SourceReference::secret("edge-token", "header")
 }
 
 fn found(object: Option<&Value>) -> Response<BoxBody<Bytes, Infallible>> {

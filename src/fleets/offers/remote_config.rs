@@ -19,7 +19,7 @@ use crate::{
         selector::AttributeSelector,
     },
     revisions::{
-        connection_settings::FrozenConnectionSettings,
+        connection_settings::RevisionConnectionSettings,
         revision::{MAX_ENTRIES, Revision, RevisionEntry, RevisionFile, RevisionHash, SecretContent, quoting},
         secret_redactor::SecretRedactor,
         template::{Template, TemplateError, agent_value},
@@ -52,7 +52,7 @@ pub type OfferResult = Result<Option<Arc<EncodedOffer>>, OfferError>;
 pub struct LoadedRevision {
     hash: RevisionHash,
     entries: Vec<LoadedEntry>,
-    settings: Option<Arc<FrozenConnectionSettings>>,
+    settings: Option<Arc<RevisionConnectionSettings>>,
     secrets: SecretRedactor,
     offers: OfferCache,
 }
@@ -102,7 +102,7 @@ impl LoadedRevision {
 
     /// Returns the OpAMP connection settings. With `None`, agents keep their current connection.
     #[must_use]
-    pub fn settings(&self) -> Option<&Arc<FrozenConnectionSettings>> {
+    pub fn settings(&self) -> Option<&Arc<RevisionConnectionSettings>> {
         self.settings.as_ref()
     }
 

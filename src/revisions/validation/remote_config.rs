@@ -15,7 +15,7 @@ use crate::{
         },
     },
     revisions::{
-        references::{CredentialReference, ResolvedReferences, SourceKind, UnresolvedReference, lookup},
+        references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference, lookup},
         revision::{ContentOrigin, RevisionFile, RevisionValue, quoting},
         template::Template,
         yaml::{self, Quoting},
@@ -65,16 +65,16 @@ pub fn inspect(spec: &RemoteConfigSpec, bodies: &ResolvedReferences) -> Inspecti
 }
 
 /// Returns all references in the files and values of a `RemoteConfig`.
-pub fn references(spec: &RemoteConfigSpec) -> BTreeSet<CredentialReference> {
+pub fn references(spec: &RemoteConfigSpec) -> BTreeSet<SourceReference> {
     let bodies = spec.files.iter().filter_map(|file| file.body_from.as_ref());
     bodies.chain(spec.values.iter().map(|value| &value.value_from)).filter_map(reference).collect()
 }
 
-fn reference(source: &BodySource) -> Option<CredentialReference> {
-    CredentialReference::of(source.config_map_key_ref.as_ref(), source.secret_key_ref.as_ref())
+fn reference(source: &BodySource) -> Option<SourceReference> {
+    SourceReference::of(source.config_map_key_ref.as_ref(), source.secret_key_ref.as_ref())
 }
 
-fn resolve(reference: &CredentialReference, bodies: &ResolvedReferences) -> Result<(ContentOrigin, Bytes), FileFault> {
+fn resolve(reference: &SourceReference, bodies: &ResolvedReferences) -> Result<(ContentOrigin, Bytes), FileFault> {
     match (lookup(reference, bodies), reference.kind) {
         (Ok(found), SourceKind::ConfigMap) => Ok((ContentOrigin::ConfigMap, found.value)),
         (Ok(found), SourceKind::Secret) => Ok((ContentOrigin::Secret, found.value)),
@@ -212,8 +212,8 @@ mod tests {
         serde_json::from_value(json!({"template": template, "format": format, "files": files})).unwrap()
     }
 
-    fn secret(key: &str) -> CredentialReference {
-        CredentialReference { kind: SourceKind::Secret, name: "credentials".into(), key: key.into() }
+    fn secret(key: &str) -> SourceReference {
+        SourceReference { kind: SourceKind::Secret, name: "credentials".into(), key: key.into() }
     }
 
     fn from_secret() -> Value {

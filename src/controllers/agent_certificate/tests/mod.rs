@@ -36,7 +36,7 @@ use crate::{
     },
     kubernetes::{ObjectKey, Scope},
     revisions::{
-        connection_settings::{FrozenCertificate, FrozenConnectionSettings},
+        connection_settings::{RevisionCertificate, RevisionConnectionSettings},
         revision::Revision,
     },
 };
@@ -124,19 +124,19 @@ impl Resources {
         self.fleets.push(Arc::new(FleetEntry {
             namespace: namespace.into(),
             name: name.into(),
-            ..fleet(FrozenCertificate::Issued)
+            ..fleet(RevisionCertificate::Issued)
         }));
     }
 }
 
 /// Returns these agents and one fleet that issues certificates.
 fn resources_of(members: impl IntoIterator<Item = (ObjectKey, Member)>) -> Resources {
-    Resources { members: members.into_iter().collect(), fleets: vec![Arc::new(fleet(FrozenCertificate::Issued))] }
+    Resources { members: members.into_iter().collect(), fleets: vec![Arc::new(fleet(RevisionCertificate::Issued))] }
 }
 
 /// Returns the fleet `edge` in `telemetry`. Its certificates are valid for ten minutes and renewed from the sixth on.
-fn fleet(certificate: FrozenCertificate) -> FleetEntry {
-    let settings = FrozenConnectionSettings {
+fn fleet(certificate: RevisionCertificate) -> FleetEntry {
+    let settings = RevisionConnectionSettings {
         name: "edge".into(),
         endpoint: "wss://opamp.example.com/v1/opamp".into(),
         headers: Vec::new(),

@@ -17,11 +17,11 @@ use crate::{
     api::agent::Access,
     certificates::{certificate_secret::KeyOrigin, revocation_list::Revocations},
     fleets::{FleetCache, FleetEntry, Policy, fleet::Offering},
-    revisions::connection_settings::FrozenCertificate,
+    revisions::connection_settings::RevisionCertificate,
 };
 
 fn issuing() -> FleetEntry {
-    fleet(FrozenCertificate::Issued)
+    fleet(RevisionCertificate::Issued)
 }
 
 fn not_loaded() -> FleetEntry {
@@ -47,8 +47,8 @@ fn fleet_issues_certificates_if_a_revision_says_so_or_is_not_loaded() {
     for (case, fleet, expected) in [
         ("issued", issuing(), true),
         ("not loaded", not_loaded(), true),
-        ("none", fleet(FrozenCertificate::None), false),
-        ("from a Secret", fleet(FrozenCertificate::Secret("shared".into())), false),
+        ("none", fleet(RevisionCertificate::None), false),
+        ("from a Secret", fleet(RevisionCertificate::Secret("shared".into())), false),
         ("no revision", FleetEntry { offering: Offering::NoRevision, ..issuing() }, false),
     ] {
         assert_eq!(certificate_settings(&fleet).is_some(), expected, "{case}");
@@ -76,7 +76,7 @@ fn operator_generates_no_key_for_agents_that_cannot_use_it() {
         ("no status", plan_with(&admitted, issuing(), |agent| agent.acceptance = None)),
         ("approval not in the status", plan_with(&pending, issuing(), |agent| agent.access = Some(Access::Approved))),
         ("unknown fleet", plan_with(&admitted, issuing(), |agent| agent.fleet = Some("other".into()))),
-        ("fleet issues none", plan_with(&admitted, fleet(FrozenCertificate::None), |_| ())),
+        ("fleet issues none", plan_with(&admitted, fleet(RevisionCertificate::None), |_| ())),
         ("fleet not loaded", plan_with(&admitted, not_loaded(), |_| ())),
     ] {
         assert_eq!((plan.steps, plan.look_again), (vec![], None), "{case}");
@@ -91,7 +91,7 @@ fn plan_schedules_the_renewal_and_the_deletion_of_an_expired_certificate() {
     world.settle();
     let renewal = plan_with(&world, issuing(), |_| ()).look_again.unwrap();
     assert!((at(350)..=at(400)).contains(&renewal), "{renewal}");
-    assert_eq!(plan_with(&world, fleet(FrozenCertificate::None), |_| ()).look_again, Some(at(600)));
+    assert_eq!(plan_with(&world, fleet(RevisionCertificate::None), |_| ()).look_again, Some(at(600)));
 }
 
 #[test]

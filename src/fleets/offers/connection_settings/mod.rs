@@ -13,8 +13,9 @@ use crate::{
     api::connection_settings::SystemCas,
     revisions::{
         connection_settings::{
-            CA_CERTIFICATE_KEY, CERTIFICATE_KEY, CredentialReference, FrozenCertificate, FrozenConnectionSettings,
-            FrozenHeader, FrozenProxy, FrozenTls, FrozenVerification, HeaderValue, PRIVATE_KEY_KEY,
+            CA_CERTIFICATE_KEY, CERTIFICATE_KEY, HeaderValue, PRIVATE_KEY_KEY, RevisionCertificate,
+            RevisionConnectionSettings, RevisionHeader, RevisionProxy, RevisionTls, RevisionVerification,
+            SourceReference,
         },
         credentials::Credentials,
         revision::SecretContent,
@@ -25,7 +26,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberConnectionSettings {
     /// The settings from the agent's revision.
-    pub settings: Arc<FrozenConnectionSettings>,
+    pub settings: Arc<RevisionConnectionSettings>,
     /// The credentials that the settings refer to. `None` if this replica has not read them yet.
     pub credentials: Option<Arc<Credentials>>,
     /// Whether the operator may offer values that come from Secrets.
@@ -60,7 +61,7 @@ pub struct SettingsUnavailable {
     /// The name of the `ConnectionSettings` object.
     settings: String,
     /// The reference to the value that cannot be offered.
-    reference: CredentialReference,
+    reference: SourceReference,
     problem: &'static str,
 }
 
@@ -73,30 +74,32 @@ impl MemberConnectionSettings {
         {
             return Err(self.unavailable(reference, "must not be sent, because agents connect without TLS"));
         }
-        let FrozenConnectionSettings { name: _, endpoint, headers, certificate, tls, proxy, heartbeat_seconds } =
+        let RevisionConnectionSettings { name: _, endpoint, headers, certificate, tls, proxy, heartbeat_seconds } =
             &*self.settings;
         let settings = OpampSettings {
             endpoint: endpoint.clone(),
             headers: self.headers(headers)?,
             certificate: match certificate {
-                FrozenCertificate::None | FrozenCertificate::Issued => None,
-                FrozenCertificate::Secret(secret) => Some(self.certificate(secret)?),
+                RevisionCertificate::None | RevisionCertificate::Issued => None,
+                RevisionCertificate::Secret(secret) => Some(self.certificate(secret)?),
             },
             tls: tls.as_ref().map(|tls| self.tls(tls)).transpose()?,
             proxy: proxy.as_ref().map(|proxy| self.proxy(proxy)).transpose()?,
             heartbeat_seconds: *heartbeat_seconds,
         };
         Ok(match certificate {
-            FrozenCertificate::None | FrozenCertificate::Secret(_) => ResolvedConnectionSettings::Complete(settings),
-            FrozenCertificate::Issued => {
+            RevisionCertificate::None | RevisionCertificate::Secret(_) => {
+                ResolvedConnectionSettings::Complete(settings)
+            }
+            RevisionCertificate::Issued => {
                 ResolvedConnectionSettings::NeedsCertificate(SettingsWithoutCertificate(settings))
             }
         })
     }
 
-    fn headers(&self, headers: &[FrozenHeader]) -> Result<Vec<HttpHeader>, SettingsUnavailable> {
+    fn headers(&self, headers: &[RevisionHeader]) -> Result<Vec<HttpHeader>, SettingsUnavailable> {
         let mut found = Vec::new();
-        for FrozenHeader { name, value } in headers {
+        for RevisionHeader { name, value } in headers {
             let value = match value {
                 HeaderValue::Literal(value) => value.as_str(),
                 // Check this before reading the value, because a token that is no longer needed may have been deleted.
@@ -108,13 +111,13 @@ impl MemberConnectionSettings {
         Ok(found)
     }
 
-    fn is_unneeded_token(&self, reference: &CredentialReference) -> bool {
-        self.settings.certificate == FrozenCertificate::Issued
+    fn is_unneeded_token(&self, reference: &SourceReference) -> bool {
+        self.settings.certificate == RevisionCertificate::Issued
             && self.credentials.as_ref().is_some_and(|credentials| credentials.is_enrollment_token(reference))
     }
 
     fn certificate(&self, secret: &str) -> Result<Certificate, SettingsUnavailable> {
-        let reference = |key| CredentialReference::secret(secret, key);
+        let reference = |key| SourceReference::secret(secret, key);
         Ok(Certificate {
             certificate: self.text(&reference(CERTIFICATE_KEY))?.into(),
             private_key: Some(Confidential::new(self.text(&reference(PRIVATE_KEY_KEY))?)),
@@ -122,7 +125,7 @@ impl MemberConnectionSettings {
         })
     }
 
-    fn tls(&self, tls: &FrozenTls) -> Result<OpampTlsSettings, SettingsUnavailable> {
+    fn tls(&self, tls: &RevisionTls) -> Result<OpampTlsSettings, SettingsUnavailable> {
         let authorities = tls.authorities.as_ref().map(|reference| self.text(reference)).transpose()?;
         Ok(OpampTlsSettings {
             authorities: authorities.unwrap_or_default().into(),
@@ -131,8 +134,8 @@ impl MemberConnectionSettings {
                 SystemCas::Trusted => SystemAuthorities::Trusted,
             },
             verification: match tls.verification {
-                FrozenVerification::Required => Verification::Required,
-                FrozenVerification::Skipped => Verification::Skipped,
+                RevisionVerification::Required => Verification::Required,
+                RevisionVerification::Skipped => Verification::Skipped,
             },
             min_version: tls.min_version.clone().unwrap_or_default(),
             max_version: tls.max_version.clone().unwrap_or_default(),
@@ -140,18 +143,18 @@ impl MemberConnectionSettings {
         })
     }
 
-    fn proxy(&self, proxy: &FrozenProxy) -> Result<Proxy, SettingsUnavailable> {
+    fn proxy(&self, proxy: &RevisionProxy) -> Result<Proxy, SettingsUnavailable> {
         Ok(Proxy { url: Confidential::new(proxy.url.as_str()), connect_headers: self.headers(&proxy.connect_headers)? })
     }
 
-    fn text(&self, reference: &CredentialReference) -> Result<&str, SettingsUnavailable> {
+    fn text(&self, reference: &SourceReference) -> Result<&str, SettingsUnavailable> {
         let value = self.credentials.as_ref().and_then(|credentials| credentials.get(reference));
         value
             .and_then(|value| std::str::from_utf8(value).ok())
             .ok_or_else(|| self.unavailable(reference.clone(), "is missing or invalid"))
     }
 
-    fn unavailable(&self, reference: CredentialReference, problem: &'static str) -> SettingsUnavailable {
+    fn unavailable(&self, reference: SourceReference, problem: &'static str) -> SettingsUnavailable {
         SettingsUnavailable { settings: self.settings.name.clone(), reference, problem }
     }
 }

@@ -6,21 +6,21 @@ use crate::revisions::{
     references::SourceKind,
 };
 
-fn secret(name: &str, key: &str) -> CredentialReference {
-    CredentialReference::secret(name, key)
+fn secret(name: &str, key: &str) -> SourceReference {
+    SourceReference::secret(name, key)
 }
 
-fn referring(name: &str, reference: CredentialReference) -> FrozenHeader {
-    FrozenHeader { name: name.into(), value: HeaderValue::Reference(reference) }
+fn referring(name: &str, reference: SourceReference) -> RevisionHeader {
+    RevisionHeader { name: name.into(), value: HeaderValue::Reference(reference) }
 }
 
-fn literal(name: &str, value: &str) -> FrozenHeader {
-    FrozenHeader { name: name.into(), value: HeaderValue::Literal(value.into()) }
+fn literal(name: &str, value: &str) -> RevisionHeader {
+    RevisionHeader { name: name.into(), value: HeaderValue::Literal(value.into()) }
 }
 
 /// Returns settings that use every field and refer to a token, a client certificate, a CA and a proxy password.
-fn settings(certificate: FrozenCertificate) -> FrozenConnectionSettings {
-    FrozenConnectionSettings {
+fn settings(certificate: RevisionCertificate) -> RevisionConnectionSettings {
+    RevisionConnectionSettings {
         name: "edge".into(),
         endpoint: "wss://opamp.example.com/v1/opamp".into(),
         headers: vec![
@@ -29,8 +29,8 @@ fn settings(certificate: FrozenCertificate) -> FrozenConnectionSettings {
             literal("X-Site", "two"),
         ],
         certificate,
-        tls: Some(FrozenTls {
-            authorities: Some(CredentialReference {
+        tls: Some(RevisionTls {
+            authorities: Some(SourceReference {
                 kind: SourceKind::ConfigMap,
                 name: "corp-ca".into(),
                 key: "ca.crt".into(),
@@ -39,9 +39,9 @@ fn settings(certificate: FrozenCertificate) -> FrozenConnectionSettings {
             min_version: Some("1.3".into()),
             max_version: None,
             cipher_suites: vec!["TLS_AES_128_GCM_SHA256".into()],
-            verification: FrozenVerification::Required,
+            verification: RevisionVerification::Required,
         }),
-        proxy: Some(FrozenProxy {
+        proxy: Some(RevisionProxy {
             url: "https://proxy.example.com:8443".into(),
             connect_headers: vec![referring("Proxy-Authorization", secret("proxy", "header"))],
         }),
@@ -49,10 +49,10 @@ fn settings(certificate: FrozenCertificate) -> FrozenConnectionSettings {
     }
 }
 
-fn values() -> BTreeMap<CredentialReference, Credential> {
+fn values() -> BTreeMap<SourceReference, Credential> {
     let value = |value: &'static str| Credential { kind: CredentialKind::Value, value: value.into() };
     let token = Credential { kind: CredentialKind::EnrollmentToken, value: "Bearer token-canary".into() };
-    let authorities = CredentialReference { kind: SourceKind::ConfigMap, name: "corp-ca".into(), key: "ca.crt".into() };
+    let authorities = SourceReference { kind: SourceKind::ConfigMap, name: "corp-ca".into(), key: "ca.crt".into() };
     BTreeMap::from([
         (secret("edge-token", "header"), token),
         (secret("proxy", "header"), value("Basic proxy-canary")),
@@ -63,8 +63,8 @@ fn values() -> BTreeMap<CredentialReference, Credential> {
 }
 
 fn connection(
-    settings: FrozenConnectionSettings,
-    values: &BTreeMap<CredentialReference, Credential>,
+    settings: RevisionConnectionSettings,
+    values: &BTreeMap<SourceReference, Credential>,
 ) -> MemberConnectionSettings {
     let credentials = Some(Arc::new(Credentials::new("uid", values)));
     MemberConnectionSettings { settings: Arc::new(settings), credentials, secrets: SecretContent::Offered }
@@ -83,7 +83,7 @@ fn headers(settings: &OpampSettings) -> Vec<(&str, &str)> {
 
 #[test]
 fn resolves_references_and_keeps_all_connection_settings() {
-    let settings = resolved(&connection(settings(FrozenCertificate::None), &values()));
+    let settings = resolved(&connection(settings(RevisionCertificate::None), &values()));
     assert_eq!(settings.endpoint, "wss://opamp.example.com/v1/opamp");
     // CON-18: headers keep their order, including duplicates.
     let expected = [("X-Site", "one"), ("Authorization", "Bearer token-canary"), ("X-Site", "two")];
@@ -102,7 +102,7 @@ fn resolves_references_and_keeps_all_connection_settings() {
 #[test]
 fn shared_certificate_includes_its_key_and_optional_ca() {
     let certificate =
-        |values: &BTreeMap<_, _>| resolved(&connection(settings(FrozenCertificate::Secret("client".into())), values));
+        |values: &BTreeMap<_, _>| resolved(&connection(settings(RevisionCertificate::Secret("client".into())), values));
     let mut values = values();
     let found = certificate(&values).certificate.expect("a certificate");
     assert_eq!((found.certificate.as_str(), found.authority), ("certificate", None));
@@ -114,7 +114,7 @@ fn shared_certificate_includes_its_key_and_optional_ca() {
 #[test]
 fn agent_with_issued_certificate_is_not_offered_the_enrollment_token() {
     let mut values = values();
-    let issued = |values: &BTreeMap<_, _>| match connection(settings(FrozenCertificate::Issued), values).resolve() {
+    let issued = |values: &BTreeMap<_, _>| match connection(settings(RevisionCertificate::Issued), values).resolve() {
         Ok(ResolvedConnectionSettings::NeedsCertificate(incomplete)) => {
             let own = Certificate { certificate: "own".into(), private_key: None, authority: None };
             incomplete.with(own)
@@ -127,12 +127,12 @@ fn agent_with_issued_certificate_is_not_offered_the_enrollment_token() {
     // The token's Secret was deleted.
     values.get_mut(&secret("edge-token", "header")).expect("the token").value = "".into();
     assert_eq!(issued(&values), offered);
-    assert!(connection(settings(FrozenCertificate::None), &values).resolve().is_err(), "others need it");
+    assert!(connection(settings(RevisionCertificate::None), &values).resolve().is_err(), "others need it");
 }
 
 #[test]
 fn connection_settings_are_unavailable_if_a_credential_is_missing() {
-    let certificate = || settings(FrozenCertificate::Secret("client".into()));
+    let certificate = || settings(RevisionCertificate::Secret("client".into()));
     for missing in values().into_keys() {
         let mut values = values();
         values.remove(&missing);
@@ -146,11 +146,11 @@ fn connection_settings_are_unavailable_if_a_credential_is_missing() {
     let unknown = MemberConnectionSettings { credentials: None, ..connection(certificate(), &values()) };
     let withheld = unknown.resolve().expect_err("nothing is known").to_string();
     assert_eq!(withheld, "ConnectionSettings edge: key header of Secret edge-token is missing or invalid");
-    let literal = FrozenConnectionSettings {
+    let literal = RevisionConnectionSettings {
         headers: vec![literal("a", "b")],
         tls: None,
         proxy: None,
-        ..settings(FrozenCertificate::None)
+        ..settings(RevisionCertificate::None)
     };
     assert!(
         MemberConnectionSettings { settings: Arc::new(literal), ..unknown }.resolve().is_ok(),
@@ -162,17 +162,20 @@ fn connection_settings_are_unavailable_if_a_credential_is_missing() {
 fn withholds_connection_settings_with_secrets_without_tls() {
     let plain =
         |settings| MemberConnectionSettings { secrets: SecretContent::Withheld, ..connection(settings, &values()) };
-    let withheld = plain(settings(FrozenCertificate::None)).resolve().expect_err("it would be readable on the way");
+    let withheld = plain(settings(RevisionCertificate::None)).resolve().expect_err("it would be readable on the way");
     assert!(withheld.to_string().contains("without TLS"), "{withheld}");
-    let public =
-        FrozenConnectionSettings { headers: vec![literal("a", "b")], proxy: None, ..settings(FrozenCertificate::None) };
+    let public = RevisionConnectionSettings {
+        headers: vec![literal("a", "b")],
+        proxy: None,
+        ..settings(RevisionCertificate::None)
+    };
     assert!(plain(public).resolve().is_ok(), "a CA in a ConfigMap is no secret");
 }
 
 #[test]
 fn no_value_is_ever_shown() {
-    let connection = connection(settings(FrozenCertificate::Secret("client".into())), &values());
-    let mut literal_token = settings(FrozenCertificate::None);
+    let connection = connection(settings(RevisionCertificate::Secret("client".into())), &values());
+    let mut literal_token = settings(RevisionCertificate::None);
     literal_token.headers = vec![literal("Authorization", "Bearer literal-canary")];
     let shown = format!("{connection:?} {:?} {literal_token:?} {:?}", connection.resolve(), values());
     assert!(!shown.contains("canary"), "{shown}");

@@ -14,8 +14,8 @@ use crate::{
     api::reasons::ConnectionSettingsReason::{self, InvalidReference, ReferenceNotFound, ReferenceNotReadable},
     revisions::{
         connection_settings::{
-            CA_CERTIFICATE_KEY, CERTIFICATE_KEY, CredentialReference, CredentialUse, FrozenConnectionSettings,
-            PRIVATE_KEY_KEY,
+            CA_CERTIFICATE_KEY, CERTIFICATE_KEY, CredentialUse, PRIVATE_KEY_KEY, RevisionConnectionSettings,
+            SourceReference,
         },
         credentials::{Credential, CredentialKind, Credentials},
         references::{ResolvedReferences, UnresolvedReference, lookup},
@@ -31,7 +31,7 @@ type CredentialFault = (ConnectionSettingsReason, String);
 
 /// Validates every value that these settings refer to.
 #[must_use]
-pub fn validate(settings: &FrozenConnectionSettings, found: &ResolvedReferences) -> CredentialFaults {
+pub fn validate(settings: &RevisionConnectionSettings, found: &ResolvedReferences) -> CredentialFaults {
     let fault = |it| check(&it, found).err().map(|(reason, fault)| (reason, format!("{}: {fault}", field_name(&it))));
     settings.credential_uses().filter_map(fault).collect()
 }
@@ -53,7 +53,7 @@ fn check(it: &CredentialUse<'_>, found: &ResolvedReferences) -> Result<(), Crede
 }
 
 fn check_client_certificate(secret: &str, found: &ResolvedReferences) -> Result<(), CredentialFault> {
-    let reference = |key| CredentialReference::secret(secret, key);
+    let reference = |key| SourceReference::secret(secret, key);
     let (key, authority) = (reference(PRIVATE_KEY_KEY), reference(CA_CERTIFICATE_KEY));
     let chain = valid(&reference(CERTIFICATE_KEY), found, check_certificate)?;
     valid(&key, found, |key| check_key_matches(&chain, key))?;
@@ -63,7 +63,7 @@ fn check_client_certificate(secret: &str, found: &ResolvedReferences) -> Result<
 
 /// Looks up a value and checks it.
 fn valid<T>(
-    reference: &CredentialReference,
+    reference: &SourceReference,
     found: &ResolvedReferences,
     check: impl FnOnce(&[u8]) -> Result<T, String>,
 ) -> Result<T, CredentialFault> {
@@ -88,12 +88,12 @@ fn check_header(value: &[u8]) -> Result<(), String> {
 /// issued certificate.
 #[must_use]
 pub fn credentials_to_store<'a>(
-    settings: impl IntoIterator<Item = &'a FrozenConnectionSettings>,
+    settings: impl IntoIterator<Item = &'a RevisionConnectionSettings>,
     found: &ResolvedReferences,
     previous: Option<&Credentials>,
-) -> BTreeMap<CredentialReference, Credential> {
-    let mut faults: BTreeMap<CredentialReference, Vec<ConnectionSettingsReason>> = BTreeMap::new();
-    for it in settings.into_iter().flat_map(FrozenConnectionSettings::credential_uses) {
+) -> BTreeMap<SourceReference, Credential> {
+    let mut faults: BTreeMap<SourceReference, Vec<ConnectionSettingsReason>> = BTreeMap::new();
+    for it in settings.into_iter().flat_map(RevisionConnectionSettings::credential_uses) {
         let fault = check(&it, found).err().map(|(reason, _)| reason);
         it.references().into_iter().for_each(|reference| faults.entry(reference).or_default().extend(fault));
     }

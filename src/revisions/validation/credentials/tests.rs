@@ -29,7 +29,7 @@ fn signed() -> (Pair, String) {
     (Pair { certificate, key: key.serialize_pem() }, authority_pem)
 }
 
-fn settings() -> FrozenConnectionSettings {
+fn settings() -> RevisionConnectionSettings {
     let reference = |name: &str, key: &str| json!({"secretKeyRef": {"name": name, "key": key}});
     let spec = json!({
         "endpoint": "wss://a",
@@ -40,8 +40,8 @@ fn settings() -> FrozenConnectionSettings {
     to_revision_settings("edge", &serde_json::from_value(spec).expect("a spec")).expect("settings")
 }
 
-fn reference(name: &str, key: &str) -> CredentialReference {
-    CredentialReference::secret(name, key)
+fn reference(name: &str, key: &str) -> SourceReference {
+    SourceReference::secret(name, key)
 }
 
 fn value(value: impl Into<Bytes>) -> Credential {
@@ -155,7 +155,7 @@ fn a_self_signed_certificate_needs_no_ca() {
     assert!(!kept.contains_key(&reference("client", "ca.crt")) && kept.contains_key(&reference("client", "tls.key")));
 }
 
-fn kept(found: &ResolvedReferences, previous: &ResolvedReferences) -> BTreeMap<CredentialReference, Credential> {
+fn kept(found: &ResolvedReferences, previous: &ResolvedReferences) -> BTreeMap<SourceReference, Credential> {
     let values = previous.iter().filter_map(|(reference, found)| Some((reference.clone(), found.clone().ok()?)));
     credentials_to_store([&settings()], found, Some(&Credentials::new("uid", &values.collect())))
 }
@@ -185,7 +185,7 @@ fn client_certificate_key_and_ca_change_together() {
     let (next, _) = signed();
     let mut half = good.clone();
     half.insert(reference("client", "tls.crt"), Ok(value(next.certificate)));
-    let of_client = |all: BTreeMap<CredentialReference, Credential>| {
+    let of_client = |all: BTreeMap<SourceReference, Credential>| {
         all.into_iter().filter(|(reference, _)| reference.name == "client").collect::<Vec<_>>()
     };
     let before = of_client(kept(&good, &good));
