@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{agent_fleet::unobserved_generation, condition};
 
-/// The finalizer of a revoked Agent. It is removed when the published revocation list contains the agent's
-/// certificates.
+/// The finalizer that keeps a revoked Agent until the published revocation list contains its certificates.
 pub const REVOCATION_FINALIZER: &str = "opamp.dev/revocation";
 
 /// The settings that users make for this agent. The operator never writes them.
