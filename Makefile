@@ -77,7 +77,7 @@ e2e: controlplane $(E2E_OPERATOR) ## Run end-to-end tests with real agents, abou
 	  OPAMP_OPERATOR_BIN='$(abspath $(E2E_OPERATOR))' cargo test --locked --test e2e -- --nocapture --test-threads 200 $(TEST)
 
 .PHONY: bench
-bench: controlplane $(E2E_OPERATOR) ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, five minutes)
+bench: controlplane $(E2E_OPERATOR) ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, seven minutes)
 	cargo build --locked --profile e2e -p opamp-bench
 	OPAMP_OPERATOR_BIN='$(abspath $(E2E_OPERATOR))' BENCH_BIN='$(dir $(abspath $(E2E_OPERATOR)))' tests/bench/run.sh
 	$(MAKE) --no-print-directory e2e TEST=memory::websocket_agent

@@ -23,7 +23,7 @@ use tokio::{
     net::TcpSocket,
     sync::Semaphore,
     task::{JoinSet, LocalSet},
-    time::sleep,
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_rustls::TlsConnector;
 
@@ -31,6 +31,8 @@ use tokio_rustls::TlsConnector;
 const CAPABILITIES: u64 = 0x1fff;
 /// Connections that are opened at the same time.
 const CONNECTING: usize = 64;
+/// Time between the heartbeats of an idle agent. After 30 s the server sends a ping, which these agents do not answer.
+const IDLE_INTERVAL: Duration = Duration::from_secs(20);
 /// Time until all agents have begun to send.
 const WARM_UP: Duration = Duration::from_millis(500);
 
@@ -175,13 +177,24 @@ async fn connect_all(arguments: &Arc<Arguments>, tls: Option<TlsConnector>) -> a
     connecting.join_all().await.into_iter().collect()
 }
 
+async fn idle(agents: &mut [Agent], until: Instant) -> anyhow::Result<()> {
+    while Instant::now() < until {
+        let next = until.min(Instant::now() + IDLE_INTERVAL);
+        for agent in &mut *agents {
+            agent.heartbeat().await?;
+        }
+        sleep_until(next).await;
+    }
+    Ok(())
+}
+
 async fn measure(arguments: Arc<Arguments>, tls: Option<TlsConnector>) -> anyhow::Result<()> {
     let pid = arguments.pid;
     let before = memory(pid)?;
-    let agents = connect_all(&arguments, tls).await?;
+    let mut agents = connect_all(&arguments, tls).await?;
     #[expect(clippy::cast_precision_loss, reason = "a few thousand agents")]
     let count = agents.len() as f64;
-    sleep(Duration::from_secs(arguments.idle)).await;
+    idle(&mut agents, Instant::now() + Duration::from_secs(arguments.idle)).await?;
     let bytes = (memory(pid)? - before) / count;
 
     let replies = Rc::new(Cell::new(0.0));
