@@ -10,6 +10,7 @@ mod hostile;
 mod http;
 mod proxies;
 mod tls;
+mod tls_records;
 mod websocket;
 
 use std::{

@@ -2,14 +2,10 @@
 
 use std::{io, net::SocketAddr};
 
-use rustls::{Error, HandshakeKind, ServerConnection};
+use rustls::{Error, HandshakeKind, server::UnbufferedServerConnection};
 use tokio::io::AsyncWriteExt as _;
-use tokio_rustls::TlsAcceptor;
 
-use super::{
-    acceptor::ListenerTls,
-    stream::{LimitedStream, TlsConnection},
-};
+use super::{acceptor::ListenerTls, records::RecordError, stream::TlsConnection};
 use crate::{
     metrics::TlsOutcome,
     stream::{Stream, read_some},
@@ -17,10 +13,6 @@ use crate::{
 
 /// The first byte of a TLS record with a `ClientHello` (RFC 8446 §5.1).
 const HANDSHAKE_RECORD: u8 = 22;
-
-/// Encrypted bytes that may wait until the peer reads them: one record. A peer that needs more reads too slowly, and
-/// 15,000 such peers must not fill the memory.
-const UNSENT_BYTES: usize = 16 << 10;
 
 /// The response to a client that sends plain HTTP.
 const TLS_REQUIRED: &[u8] =
@@ -52,29 +44,24 @@ pub async fn perform_handshake<S: Stream>(
         Some(_) => return Err(FailedTlsHandshake { outcome: TlsOutcome::Malformed, stream: None }),
         None => return Err(FailedTlsHandshake { outcome: TlsOutcome::Lost, stream: None }),
     }
-    let config = tls.config(remote);
-    let limit = |connection: &mut ServerConnection| connection.set_buffer_limit(Some(UNSENT_BYTES));
-    let handshake = TlsAcceptor::from(config).accept_with(LimitedStream::new(first, stream), limit).into_fallible();
-    match handshake.await {
-        Ok(stream) => {
-            let outcome = match stream.get_ref().1.handshake_kind() {
-                Some(HandshakeKind::Resumed) => TlsOutcome::Resumed,
-                Some(HandshakeKind::Full | HandshakeKind::FullWithHelloRetryRequest) | None => TlsOutcome::Full,
-            };
-            Ok((TlsConnection::new(stream), outcome))
-        }
-        Err((error, stream)) => Err(FailedTlsHandshake { outcome: outcome(&error), stream: Some(stream.stream) }),
+    let mut connection = match UnbufferedServerConnection::new(tls.config(remote)) {
+        Ok(connection) => TlsConnection::new(stream, connection),
+        // Only an invalid `max_fragment_size` causes this, and the configuration has none.
+        Err(_) => return Err(FailedTlsHandshake { outcome: TlsOutcome::Incompatible, stream: None }),
+    };
+    match connection.handshake(first.into()).await {
+        Ok(Some(HandshakeKind::Resumed)) => Ok((connection, TlsOutcome::Resumed)),
+        Ok(_) => Ok((connection, TlsOutcome::Full)),
+        Err(error) => Err(FailedTlsHandshake { outcome: outcome(&error), stream: Some(connection.stream) }),
     }
 }
 
 fn outcome(error: &io::Error) -> TlsOutcome {
-    match error.get_ref().and_then(|error| error.downcast_ref::<Error>()) {
-        // The peer sent too much incomplete data.
-        None if error.kind() == io::ErrorKind::InvalidData => TlsOutcome::Malformed,
+    match error.get_ref().and_then(|error| error.downcast_ref()) {
         None => TlsOutcome::Lost,
-        Some(Error::InvalidCertificate(_)) => TlsOutcome::CertificateRefused,
-        Some(Error::AlertReceived(_)) => TlsOutcome::RefusedByPeer,
-        Some(Error::PeerIncompatible(_)) => TlsOutcome::Incompatible,
+        Some(RecordError::Tls(Error::InvalidCertificate(_))) => TlsOutcome::CertificateRefused,
+        Some(RecordError::Tls(Error::AlertReceived(_))) => TlsOutcome::RefusedByPeer,
+        Some(RecordError::Tls(Error::PeerIncompatible(_))) => TlsOutcome::Incompatible,
         Some(_) => TlsOutcome::Malformed,
     }
 }

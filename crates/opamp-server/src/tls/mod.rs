@@ -11,11 +11,13 @@
 //! | `client_certificates` | verifies client certificates, and selects the alert for invalid ones |
 //! | `acceptor` | the TLS configuration of a handshake |
 //! | `handshake` | one handshake, and answers to clients that do not use TLS |
-//! | `stream` | the connection after the handshake, with a limit for incomplete data |
+//! | `records` | encrypts and decrypts without I/O, with a limit for incomplete data |
+//! | `stream` | moves the records from and to the socket |
 
 mod acceptor;
 mod client_certificates;
 mod handshake;
+mod records;
 mod server_certificate;
 mod stream;
 

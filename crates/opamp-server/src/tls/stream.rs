@@ -1,157 +1,127 @@
 //! A connection protected by TLS.
 
 use std::{
-    io::{self, IoSlice, Result},
+    future::poll_fn,
+    io::{ErrorKind, IoSlice, Result},
+    mem::MaybeUninit,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
 };
 
-use bytes::Bytes;
+use rustls::{HandshakeKind, server::UnbufferedServerConnection};
 use rustls_pki_types::CertificateDer;
-use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
-use tokio_rustls::server::TlsStream;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
-use crate::stream::{Stream, poll_read_after};
+use super::records::RecordLayer;
+use crate::stream::Stream;
 
-/// Bytes that a peer may send without completing a record or a handshake message. TLS buffers incomplete data, up to 64
-/// KiB, and 15,000 peers that never complete it must not fill the memory. The largest record has 18,437 bytes (RFC 5246
-/// §6.2.3). A `ClientHello`, or a client's certificate with its chain, has a few thousand bytes.
-const INCOMPLETE_DATA_BYTES: usize = 20 << 10;
+/// Maximum number of bytes per read, which are stored on the stack.
+const READ_BYTES: usize = 8 << 10;
 
-/// A TLS connection after its handshake. Boxed, because its state has two kilobytes and a future reserves space for
-/// every move of it.
-pub struct TlsConnection<S>(Box<TlsStream<LimitedStream<S>>>);
+/// Maximum plaintext per write: one record (RFC 8446 §5.1). The next write waits until the socket has accepted it, so
+/// 15,000 peers that do not read cannot fill the memory.
+const WRITE_BYTES: usize = 16 << 10;
+
+/// Moves bytes between a stream and its [`RecordLayer`].
+pub struct TlsConnection<S> {
+    pub(super) stream: S,
+    /// Boxed, because it has more than a kilobyte and a future reserves space for every move of it.
+    records: Box<RecordLayer>,
+}
 
 impl<S: Stream> TlsConnection<S> {
-    pub(super) fn new(stream: TlsStream<LimitedStream<S>>) -> Self {
-        let mut stream = Box::new(stream);
-        stream.get_mut().0.reset_limit();
-        Self(stream)
+    pub(super) fn new(stream: S, connection: UnbufferedServerConnection) -> Self {
+        Self { stream, records: Box::new(RecordLayer::new(connection)) }
+    }
+
+    /// Performs the handshake, whose `first` bytes were already read.
+    pub(super) async fn handshake(&mut self, mut first: Vec<u8>) -> Result<Option<HandshakeKind>> {
+        self.records.receive(&mut first, &mut ReadBuf::new(&mut []));
+        drop(first);
+        loop {
+            let flushed = self.flush().await;
+            self.records.has_peer_closed().and(flushed)?;
+            if !self.records.state().is_handshaking() {
+                return Ok(self.records.state().handshake_kind());
+            }
+            poll_fn(|context| self.poll_receive(context, &mut ReadBuf::new(&mut []))).await?;
+        }
     }
 
     /// Returns the certificates that the client sent in this handshake, or in the full handshake of a resumed session.
     pub fn certificates(&self) -> Option<Arc<[CertificateDer<'static>]>> {
-        let chain = self.0.get_ref().1.peer_certificates()?;
-        Some(chain.iter().map(|certificate| certificate.clone().into_owned()).collect())
+        self.records.state().peer_certificates().map(Arc::from)
+    }
+
+    /// Reads from the stream once.
+    fn poll_receive(&mut self, context: &mut Context<'_>, plaintext: &mut ReadBuf<'_>) -> Poll<Result<()>> {
+        let mut storage = [const { MaybeUninit::uninit() }; READ_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut storage);
+        ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
+        if buffer.filled().is_empty() {
+            // Without `close_notify`, an attacker may have truncated the data (RFC 8446 §6.1).
+            return Poll::Ready(Err(ErrorKind::UnexpectedEof.into()));
+        }
+        self.records.receive(buffer.filled_mut(), plaintext);
+        Poll::Ready(Ok(()))
+    }
+
+    /// Writes all unsent records to the stream.
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
+        while !self.records.unsent().is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, self.records.unsent()))? {
+                0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
+                length => self.records.mark_sent(length),
+            }
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
 impl<S: Stream> AsyncRead for TlsConnection<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
-        // Takes one record. `poll_read` would also ask the socket for more, which a heartbeat does not have.
-        let record = ready!(Pin::new(&mut *self.0).poll_fill_buf(context))?;
-        let length = record.len().min(buffer.remaining());
-        buffer.put_slice(&record[..length]);
-        Pin::new(&mut *self.0).consume(length);
-        self.0.get_mut().0.reset_limit();
+        let space = buffer.remaining();
+        self.records.read(buffer);
+        while space > 0 && buffer.remaining() == space && !self.records.has_peer_closed()? {
+            ready!(self.poll_receive(context, buffer))?;
+            // Sends an alert if the socket has space. The next write reports a broken socket.
+            let _ = self.poll_send(context);
+        }
         Poll::Ready(Ok(()))
     }
 }
 
 impl<S: Stream> AsyncWrite for TlsConnection<S> {
+    /// Encrypts one record. The next write or flush sends it.
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
+        ready!(self.poll_send(context))?;
+        let length = bytes.len().min(WRITE_BYTES);
+        Poll::Ready(self.records.write(&bytes[..length]).map(|()| length))
     }
 
     fn poll_write_vectored(self: Pin<&mut Self>, context: &mut Context<'_>, parts: &[IoSlice]) -> Poll<Result<usize>> {
-        Pin::new(&mut self.get_mut().0).poll_write_vectored(context, parts)
+        let mut joined = Vec::new();
+        for part in parts {
+            joined.extend_from_slice(&part[..part.len().min(WRITE_BYTES - joined.len())]);
+        }
+        self.poll_write(context, &joined)
     }
 
+    /// Without vectored writes, hyper would copy a whole response, and the head of a frame would need a record.
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(context)
-    }
-}
-
-/// A stream that limits how much incomplete data TLS can read.
-pub struct LimitedStream<S> {
-    /// Bytes that were read before the handshake began.
-    first: Bytes,
-    pub(super) stream: S,
-    remaining: usize,
-}
-
-impl<S> LimitedStream<S> {
-    pub fn new(first: Bytes, stream: S) -> Self {
-        Self { first, stream, remaining: INCOMPLETE_DATA_BYTES }
-    }
-
-    /// Resets the limit, because TLS has processed the data.
-    fn reset_limit(&mut self) {
-        self.remaining = INCOMPLETE_DATA_BYTES;
-    }
-}
-
-impl<S: Stream> AsyncRead for LimitedStream<S> {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
-        if self.remaining == 0 {
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "too much incomplete TLS data")));
-        }
-        let before = buffer.filled().len();
-        let Self { first, stream, .. } = &mut *self;
-        ready!(poll_read_after(first, stream, context, buffer))?;
-        self.remaining = self.remaining.saturating_sub(buffer.filled().len() - before);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: Stream> AsyncWrite for LimitedStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(self: Pin<&mut Self>, context: &mut Context<'_>, parts: &[IoSlice]) -> Poll<Result<usize>> {
-        match parts {
-            // rustls always calls this method, but `writev` costs the kernel more than `send`.
-            [record] => self.poll_write(context, record),
-            _ => Pin::new(&mut self.get_mut().stream).poll_write_vectored(context, parts),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        ready!(self.poll_send(context))?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        ready!(self.poll_send(context))?;
+        self.records.close();
+        ready!(self.poll_send(context))?;
         Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-    use super::*;
-
-    #[tokio::test]
-    async fn limited_stream_fails_after_the_incomplete_data_limit() {
-        let (mut ours, theirs) = tokio::io::duplex(64 << 10);
-        ours.write_all(&vec![7; 60 << 10]).await.unwrap();
-        let mut limited = LimitedStream::new(Bytes::new(), theirs);
-        let mut read = vec![0; INCOMPLETE_DATA_BYTES];
-        limited.read_exact(&mut read).await.unwrap();
-        assert_eq!(limited.read(&mut read).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
-        limited.reset_limit();
-        limited.read_exact(&mut read).await.unwrap();
-        assert!(limited.read(&mut read).await.is_err());
-    }
-
-    #[test]
-    fn largest_tls_record_fits_the_incomplete_data_limit() {
-        // RFC 5246 §6.2.3: 2^14 + 2,048 bytes after a header of five bytes. Records of TLS 1.3 are smaller (RFC 8446
-        // §5.2).
-        const { assert!(INCOMPLETE_DATA_BYTES > 16_384 + 2_048 + 5) }
     }
 }
