@@ -2,10 +2,9 @@
 
 use std::{
     future::poll_fn,
-    io,
     mem::MaybeUninit,
     pin::Pin,
-    task::{Context, Poll, ready},
+    task::{Poll, ready},
     time::Duration,
 };
 
@@ -46,18 +45,4 @@ pub async fn linger<S: Stream>(stream: &mut S, limit: Duration) {
         }
     };
     let _ = timeout(limit, close).await;
-}
-
-/// Reads from a stream whose `first` bytes were already read. Returns these bytes again before all others.
-pub fn poll_read_after<S: Stream>(
-    first: &mut Bytes,
-    stream: &mut S,
-    context: &mut Context<'_>,
-    buffer: &mut ReadBuf<'_>,
-) -> Poll<io::Result<()>> {
-    if first.is_empty() {
-        return Pin::new(stream).poll_read(context, buffer);
-    }
-    buffer.put_slice(&first.split_to(first.len().min(buffer.remaining())));
-    Poll::Ready(Ok(()))
 }

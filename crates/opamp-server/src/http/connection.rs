@@ -4,9 +4,10 @@ use std::{
     convert::Infallible,
     future::poll_fn,
     io::{IoSlice, Result},
+    ops::ControlFlow,
     pin::{Pin, pin},
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
 };
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::{sleep_until, timeout_at},
+    time::sleep_until,
 };
 
 use super::{
@@ -30,7 +31,7 @@ use crate::{
     listener_state::ListenerState,
     peer::Peer,
     proxies::CertificateHeader,
-    stream::{Stream, linger, poll_read_after, read_some},
+    stream::{Stream, linger, read_some},
 };
 
 /// Maximum size of the head of a request, and hyper's buffer size for bodies: several times the largest common token,
@@ -91,44 +92,68 @@ enum HttpConnectionOutcome {
     TimedOut,
 }
 
-/// Runs hyper until the connection ends, times out or requests a WebSocket.
+/// Serves requests until the connection ends, times out or requests a WebSocket.
+///
+/// hyper allocates 16 kB of buffers at once, so the connection waits for each request without hyper.
 async fn drive<S: Stream>(stream: &mut S, router: &Router) -> HttpConnectionOutcome {
     let shared = &router.shared;
     let _open = shared.metrics.count_connection(ConnectionTransport::Http);
-    let deadline = now().instant + shared.limits.head_timeout;
-    router.progress.lock().deadline = Some(deadline);
-    // hyper allocates its buffers at once, so a silent connection waits without it.
-    let Ok(first) = timeout_at(deadline.into(), read_some(stream)).await else {
-        return HttpConnectionOutcome::TimedOut;
-    };
+    let mut first = Bytes::new();
+    loop {
+        let deadline =
+            *router.progress.lock().deadline.get_or_insert_with(|| now().instant + shared.limits.head_timeout);
+        if first.is_empty() {
+            first = tokio::select! {
+                biased;
+                first = read_some(stream) => first,
+                () = shared.drain.started() => Bytes::new(),
+                () = sleep_until(deadline.into()) => return HttpConnectionOutcome::TimedOut,
+            };
+        }
+        if first.is_empty() {
+            return HttpConnectionOutcome::Done(Ok(()));
+        }
+        first = match Box::pin(run_hyper(MonitoredStream { first, stream, router }, router)).await {
+            ControlFlow::Continue(unparsed) => unparsed,
+            ControlFlow::Break(outcome) => return outcome,
+        };
+    }
+}
+
+/// Runs hyper until it has sent all responses and waits for a request. Continues with the start of that request, if
+/// hyper has already read it.
+async fn run_hyper<S: Stream>(
+    stream: MonitoredStream<'_, S>,
+    router: &Router,
+) -> ControlFlow<HttpConnectionOutcome, Bytes> {
     let service = service_fn(|request| router.answer(request).map(Ok::<_, Infallible>).boxed());
-    let mut connection = builder().serve_connection(TokioIo::new(MonitoredStream { first, stream, router }), service);
-    let mut drain = pin!(shared.drain.started().fuse());
-    let mut timer = pin!(sleep_until(deadline.into()));
+    let mut connection = builder().serve_connection(TokioIo::new(stream), service);
+    let mut drain = pin!(router.shared.drain.started().fuse());
+    let mut timer = pin!(sleep_until(now().instant.into()));
     let handshake = poll_fn(|context| {
         if drain.poll_unpin(context).is_ready() {
             Pin::new(&mut connection).graceful_shutdown();
         }
         // Not `poll_without_shutdown`, which finishes before it has written all of the last response.
         if let Poll::Ready(result) = connection.poll_unpin(context) {
-            return Poll::Ready(Err(HttpConnectionOutcome::Done(result)));
+            return Poll::Ready(ControlFlow::Break(HttpConnectionOutcome::Done(result)));
         }
         let mut progress = router.progress.lock();
-        if let Some(handshake) = progress.handshake.take() {
-            return Poll::Ready(Ok(handshake));
+        if progress.handshake.is_some() || (progress.awaits_request && progress.write_deadline.is_none()) {
+            return Poll::Ready(ControlFlow::Continue(progress.handshake.take()));
         }
         let Some(deadline) = progress.deadline.into_iter().chain(progress.write_deadline).min() else {
             return Poll::Pending;
         };
         timer.as_mut().reset(deadline.into());
-        timer.poll_unpin(context).map(|()| Err(HttpConnectionOutcome::TimedOut))
+        timer.poll_unpin(context).map(|()| ControlFlow::Break(HttpConnectionOutcome::TimedOut))
     });
-    match handshake.await {
-        // The copy frees hyper's buffer.
-        Ok(handshake) => {
-            HttpConnectionOutcome::Handshake { handshake, early: connection.into_parts().read_buf.to_vec() }
-        }
-        Err(outcome) => outcome,
+    let handshake = handshake.await?;
+    // The copy frees hyper's buffer.
+    let early = connection.into_parts().read_buf.to_vec();
+    match handshake {
+        Some(handshake) => ControlFlow::Break(HttpConnectionOutcome::Handshake { handshake, early }),
+        None => ControlFlow::Continue(early.into()),
     }
 }
 
@@ -154,13 +179,19 @@ impl<S: Stream> AsyncRead for MonitoredStream<'_, S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
         let Self { first, stream, router } = self.get_mut();
         let before = buffer.filled().len();
-        ready!(poll_read_after(first, *stream, context, buffer))?;
+        let read = if first.is_empty() {
+            Pin::new(stream).poll_read(context, buffer)
+        } else {
+            buffer.put_slice(&first.split_to(first.len().min(buffer.remaining())));
+            Poll::Ready(Ok(()))
+        };
         let mut progress = router.progress.lock();
+        progress.awaits_request = progress.is_idle && read.is_pending();
         if buffer.filled().len() > before && progress.is_idle && progress.write_deadline.is_none() {
             progress.is_idle = false;
             progress.deadline = Some(now().instant + router.shared.limits.head_timeout);
         }
-        Poll::Ready(Ok(()))
+        read
     }
 }
 

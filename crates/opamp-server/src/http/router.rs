@@ -57,6 +57,8 @@ pub struct RequestProgress {
     pub deadline: Option<Instant>,
     /// Whether the last response is ready and the next request has not started.
     pub is_idle: bool,
+    /// Whether hyper has taken all of the last response and waits for bytes of the next request.
+    pub awaits_request: bool,
     /// If the peer does not read the response: when it must have read more.
     pub write_deadline: Option<Instant>,
     /// A request that opens a WebSocket. The task takes the connection from hyper and answers it.
@@ -85,6 +87,7 @@ impl Router {
     fn set_idle_until(&self, deadline: Option<Instant>) {
         let mut progress = self.progress.lock();
         (progress.deadline, progress.is_idle) = (deadline, deadline.is_some());
+        progress.awaits_request = false;
     }
 
     /// Counts messages towards the rate of the connection. Returns until when the connection exceeds the rate.

@@ -228,3 +228,42 @@ async fn last_response_of_a_connection_is_complete_if_the_socket_is_full() {
     let response = harness.dial().await.post(&["Connection: close"], b"hello").await;
     assert_eq!(response.body.len(), b"re: hello".len() + (1 << 20));
 }
+
+#[tokio::test(start_paused = true)]
+async fn pipelined_requests_may_be_split_at_every_position() {
+    let harness = Harness::new(Limits::default());
+    let head = "POST /v1/opamp HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-protobuf\r\n";
+    let requests =
+        format!("{head}Transfer-Encoding: chunked\r\n\r\n3\r\none\r\n0\r\n\r\n{head}Content-Length: 3\r\n\r\ntwo");
+    let mut client = harness.dial().await;
+    for position in 0..requests.len() {
+        let (start, rest) = requests.as_bytes().split_at(position);
+        client.write(start).await;
+        sleep(Duration::from_secs(1)).await;
+        client.write(rest).await;
+        assert_eq!(client.response().await.body, b"re: one", "{position}");
+        assert_eq!(client.response().await.body, b"re: two", "{position}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn body_of_a_rejected_request_is_never_served_as_a_request() {
+    let harness = Harness::new(Limits::default());
+    let body = "POST /v1/opamp HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-protobuf\r\n\r\n";
+    let mut client = harness.dial().await;
+    client.write(format!("POST /other HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", body.len()).as_bytes()).await;
+    assert_eq!(client.response().await.status, 404);
+    client.write(body.as_bytes()).await;
+    client.ended().await;
+    assert!(harness.take_authentications().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn incomplete_pipelined_request_closes_the_connection_after_the_header_timeout() {
+    let harness = Harness::new(Limits::default());
+    let (mut client, start) = (harness.dial().await, Instant::now());
+    client.write(b"POST /v1/opamp HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-protobuf\r\n\r\nPOST /v1").await;
+    assert_eq!(client.response().await.status, 200);
+    client.ended().await;
+    assert_eq!(passed(start), Duration::from_secs(10));
+}
