@@ -29,7 +29,7 @@ impl ShareUsage {
 }
 
 /// Identifies a client and its namespace. It contains digests to save memory, because every slot needs two of them.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ShareKey {
     client: u64,
     namespace: u64,
@@ -42,6 +42,13 @@ impl ShareKey {
         // Use a random seed, because clients can choose their addresses.
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         Self { client: HASHER.hash_one(client), namespace: HASHER.hash_one(("namespace", namespace)) }
+    }
+}
+
+/// Not derived: with two equal digests, [`FairShares`] would count each slot twice.
+impl Default for ShareKey {
+    fn default() -> Self {
+        Self::of("", None)
     }
 }
 
@@ -115,6 +122,13 @@ impl FairShares {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn default_key_counts_each_slot_once() {
+        let mut shares = FairShares::new(20);
+        while shares.acquire(ShareKey::default()) {}
+        assert_eq!((shares.taken(), shares.used_by(ShareKey::default())), (18, 18));
+    }
 
     #[test]
     fn released_slots_leave_no_entries() {
