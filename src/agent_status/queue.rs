@@ -77,21 +77,21 @@ struct QueuePosition {
 #[derive(Debug, Default)]
 struct Entry {
     waiting: Option<QueuePosition>,
-    /// The entry that [`WriteQueue::pop`] took for the write in progress.
-    in_flight: Option<QueuePosition>,
     backoff: Backoff,
 }
 
 /// The agents that wait for a write. Reads no clock: the time is an argument.
 #[derive(Debug, Default)]
 pub(super) struct WriteQueue {
-    agents: HashMap<InstanceUid, Entry>,
+    /// Boxed, because up to half of the table is empty.
+    agents: HashMap<InstanceUid, Box<Entry>>,
     /// Agents by the time when they are due.
     scheduled: BTreeSet<(Instant, InstanceUid)>,
     /// Agents that are due, by rank.
     ready: BTreeSet<(Instant, InstanceUid)>,
     waiting: usize,
-    in_flight: usize,
+    /// The positions that [`Self::pop`] took for the writes in progress.
+    in_flight: HashMap<InstanceUid, QueuePosition>,
     /// Whether writes no longer wait for the time since the previous write.
     is_shutting_down: bool,
 }
@@ -115,9 +115,8 @@ impl WriteQueue {
         }
         let (_, uid) = self.ready.pop_first().ok_or_else(|| self.scheduled.first().map(|(due, _)| *due))?;
         let entry = self.agents.entry(uid).or_default();
-        entry.in_flight = entry.waiting.take();
+        self.in_flight.extend(entry.waiting.take().map(|position| (uid, position)));
         self.waiting -= 1;
-        self.in_flight += 1;
         let is_early = entry.backoff.not_before(WriteScope::Everything, now) > now;
         Ok((uid, if is_early { WriteScope::SkipTextOnly } else { WriteScope::Everything }))
     }
@@ -125,8 +124,7 @@ impl WriteQueue {
     /// Records the result of an agent's write.
     pub(super) fn finish(&mut self, uid: InstanceUid, result: StatusWriteResult, now: Instant) {
         let Some(entry) = self.agents.get_mut(&uid) else { return };
-        let Some(position) = entry.in_flight.take() else { return };
-        self.in_flight -= 1;
+        let Some(position) = self.in_flight.remove(&uid) else { return };
         let newer = entry.waiting.take();
         self.waiting -= usize::from(newer.is_some());
         if result == StatusWriteResult::Written && !self.is_shutting_down {
@@ -165,8 +163,9 @@ impl WriteQueue {
 
     /// Removes the state of agents that had no write or failure recently.
     pub(super) fn remove_inactive(&mut self, now: Instant) {
-        let is_busy = |entry: &Entry| entry.waiting.is_some() || entry.in_flight.is_some();
-        self.agents.retain(|_, entry| is_busy(entry) || !entry.backoff.is_idle(now));
+        self.agents.retain(|uid, entry| {
+            entry.waiting.is_some() || !entry.backoff.is_idle(now) || self.in_flight.contains_key(uid)
+        });
         self.agents.shrink_to(2 * self.agents.len());
     }
 
@@ -177,7 +176,7 @@ impl WriteQueue {
 
     /// Returns the number of writes in progress.
     pub(super) fn in_flight(&self) -> usize {
-        self.in_flight
+        self.in_flight.len()
     }
 
     fn enqueue(&mut self, uid: InstanceUid, new: QueuePosition) {
@@ -189,7 +188,7 @@ impl WriteQueue {
         } else {
             self.waiting += 1;
         }
-        if entry.in_flight.is_none() {
+        if !self.in_flight.contains_key(&uid) {
             self.scheduled.insert((merged.due, uid));
         }
     }

@@ -194,6 +194,8 @@ impl AgentWrite<'_> {
             }
             self.object.record_claim(view.claim_number);
             let patch = json!({"metadata": {"resourceVersion": self.object.resource_version}, "status": status});
+            // Each tree has about 10 kB, and the heap keeps the peak of all concurrent writes.
+            drop((current, wanted, status));
             let stored = self.send_write("Status", api.patch_status(&name, &parameters, &Patch::Merge(patch))).await?;
             self.object.update(stored, view.record.description.as_ref());
         }
