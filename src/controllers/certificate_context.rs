@@ -47,9 +47,9 @@ pub struct CertificateContext {
     pub ca: watch::Sender<Option<Arc<SigningCa>>>,
     /// Tells the CA's controller that the revocation list lacks a certificate. `false` until the current leader first
     /// sends this, so that a new leader also adds the finalizer before it updates the list.
-    pub list_outdated: watch::Sender<bool>,
+    pub crl_update_requested: watch::Sender<bool>,
     /// What users must fix. The fleets show it in their conditions.
-    pub findings: watch::Sender<Findings>,
+    pub faults: watch::Sender<IssuerFaults>,
 }
 
 /// The CA that signs, together with all trusted CAs.
@@ -63,7 +63,7 @@ pub struct SigningCa {
 
 /// What users must fix before certificates can be issued, as messages for conditions.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Findings {
+pub struct IssuerFaults {
     /// What is wrong with the CA. Affects all fleets.
     pub authority: Option<String>,
     /// What is wrong with the issuer of each fleet.
@@ -71,12 +71,12 @@ pub struct Findings {
 }
 
 impl CertificateContext {
-    /// Updates the findings. Notifies the receivers and returns `true` if they have changed.
-    pub(super) fn report<T>(&self, update: impl FnOnce(&mut Findings) -> T) -> bool {
-        self.findings.send_if_modified(|findings| {
-            let previous = findings.clone();
-            update(findings);
-            *findings != previous
+    /// Updates the faults. Notifies the receivers and returns `true` if they have changed.
+    pub(super) fn report<T>(&self, update: impl FnOnce(&mut IssuerFaults) -> T) -> bool {
+        self.faults.send_if_modified(|faults| {
+            let previous = faults.clone();
+            update(faults);
+            *faults != previous
         })
     }
 }

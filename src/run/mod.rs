@@ -55,16 +55,16 @@ const PREFIX: &str = "opamp_operator";
 
 /// Runs the operator until it receives a signal.
 pub async fn run(arguments: RunArguments) -> anyhow::Result<()> {
-    let alarm = CancellationToken::new();
-    let stop = stop_on_signal(&alarm).context("cannot listen for signals")?;
+    let failure = CancellationToken::new();
+    let stop = stop_on_signal(&failure).context("cannot listen for signals")?;
     let settings = OperatorSettings::load(arguments).await?;
-    Operator::start(settings, alarm).await?.serve(&stop).await
+    Operator::start(settings, failure).await?.serve(&stop).await
 }
 
-/// Returns a token that is cancelled by SIGTERM and SIGINT, and together with `alarm`.
-fn stop_on_signal(alarm: &CancellationToken) -> io::Result<CancellationToken> {
+/// Returns a token that is cancelled by SIGTERM and SIGINT, and together with `failure`.
+fn stop_on_signal(failure: &CancellationToken) -> io::Result<CancellationToken> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let stop = alarm.child_token();
+    let stop = failure.child_token();
     let signalled = stop.clone();
     tokio::spawn(async move {
         tokio::select! {
@@ -85,7 +85,7 @@ struct Operator {
     certificate: Option<Arc<ServerCertificate>>,
     readiness: Readiness,
     /// Cancelled when a task has ended unexpectedly.
-    alarm: CancellationToken,
+    failure: CancellationToken,
     /// Tasks that run until the process ends.
     background: Vec<OperatorTask>,
     /// The controllers and the election. They stop in this order, so that no two replicas lead at the same time.
@@ -93,7 +93,7 @@ struct Operator {
 }
 
 impl Operator {
-    async fn start(settings: OperatorSettings, alarm: CancellationToken) -> anyhow::Result<Self> {
+    async fn start(settings: OperatorSettings, failure: CancellationToken) -> anyhow::Result<Self> {
         let mut registry = Registry::default();
         let certificate: Arc<ServerCertificate> = Arc::default();
         let (serving, fleet_watcher) = ServingParts::new(&settings, &mut registry, Arc::clone(&certificate));
@@ -114,24 +114,24 @@ impl Operator {
         admin::start(settings.arguments.admin_listen, pages).await?;
         crd_check::check_installed(&settings.client).await?;
 
-        let mut background = serving.start(&settings, fleet_watcher, &alarm);
+        let mut background = serving.start(&settings, fleet_watcher, &failure);
         let certificate = settings.tls_secret().map(|secret| {
             readiness.mark_missing("certificate");
             let watcher = ListenerCertificate::new(secret, Arc::clone(&certificate), server.1.clone());
             let run = watcher.run(settings.watches.clone());
-            background.push(OperatorTask::start_future("certificate of the listener", &alarm, run));
+            background.push(OperatorTask::start_future("certificate of the listener", &failure, run));
             certificate
         });
         if settings.scope == Scope::All {
             let others = leases::warn_of_others(client.clone(), namespace.clone());
-            background.push(OperatorTask::start_future("search for other operators", &alarm, others));
+            background.push(OperatorTask::start_future("search for other operators", &failure, others));
         }
         let lease = ReplicaLease::new(client.clone(), namespace, holder.clone());
-        background.push(OperatorTask::start("heartbeat", &alarm, |stop| lease.run(stop)));
-        let election = OperatorTask::start("election", &alarm, |stop| election.run(stop));
-        let controllers = OperatorTask::start_future("controllers", &alarm, controllers::run(context, leading));
+        background.push(OperatorTask::start("heartbeat", &failure, |stop| lease.run(stop)));
+        let election = OperatorTask::start("election", &failure, |stop| election.run(stop));
+        let controllers = OperatorTask::start_future("controllers", &failure, controllers::run(context, leading));
         let leader_tasks = [controllers, election];
-        Ok(Self { settings, serving, server, certificate, readiness, alarm, background, leader_tasks })
+        Ok(Self { settings, serving, server, certificate, readiness, failure, background, leader_tasks })
     }
 
     /// Serves agents until `stop` is cancelled by a signal or because a task has failed.
@@ -147,7 +147,7 @@ impl Operator {
             }
             stop.cancelled().await;
         }
-        let has_failed = self.alarm.is_cancelled();
+        let has_failed = self.failure.is_cancelled();
         let (server, result) = bound.map_or_else(|error| (None, Err(error)), |server| (server, Ok(())));
         self.end(server).await;
         result?;
@@ -271,7 +271,7 @@ impl ServingParts {
         &self,
         settings: &OperatorSettings,
         fleet_watcher: FleetWatcher,
-        alarm: &CancellationToken,
+        failure: &CancellationToken,
     ) -> Vec<OperatorTask> {
         let OperatorSettings { client, watches, scope, namespace, .. } = settings;
         let Self { agents, writer, effective_configs, trust, certificates, authenticator, bridge, .. } = self;
@@ -282,14 +282,14 @@ impl ServingParts {
         let write_status = writer.clone().run(client.clone(), agents.clone(), bridge.clone());
         let store_configs = effective_configs.clone().run(client.clone(), watches.clone(), bridge.clone());
         vec![
-            OperatorTask::start_future("trusted CAs", alarm, load_cas),
-            OperatorTask::start_future("certificates of agents", alarm, load_certificates),
-            OperatorTask::start_future("credentials", alarm, load_credentials),
-            OperatorTask::start_future("cache of Agents", alarm, cache_agents),
-            OperatorTask::start("fleets", alarm, |stop| fleet_watcher.run(stop)),
-            OperatorTask::start_future("status writer", alarm, write_status),
-            OperatorTask::start_future("effective configurations", alarm, store_configs),
-            OperatorTask::start("bridge", alarm, |stop| Arc::clone(bridge).run(stop)),
+            OperatorTask::start_future("trusted CAs", failure, load_cas),
+            OperatorTask::start_future("certificates of agents", failure, load_certificates),
+            OperatorTask::start_future("credentials", failure, load_credentials),
+            OperatorTask::start_future("cache of Agents", failure, cache_agents),
+            OperatorTask::start("fleets", failure, |stop| fleet_watcher.run(stop)),
+            OperatorTask::start_future("status writer", failure, write_status),
+            OperatorTask::start_future("effective configurations", failure, store_configs),
+            OperatorTask::start("bridge", failure, |stop| Arc::clone(bridge).run(stop)),
         ]
     }
 
@@ -321,8 +321,8 @@ impl ServingParts {
                 metrics: certificates::metrics::CertificateMetrics::register(metrics),
                 named_cas: self.authenticator.named_cas(),
                 ca: watch::Sender::default(),
-                list_outdated: watch::Sender::default(),
-                findings: watch::Sender::default(),
+                crl_update_requested: watch::Sender::default(),
+                faults: watch::Sender::default(),
             },
             metrics: controllers::ControllerMetrics::register(metrics),
         }

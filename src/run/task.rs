@@ -16,31 +16,31 @@ pub struct OperatorTask {
 }
 
 impl OperatorTask {
-    /// Starts a task. Cancels `alarm` if it ends or panics before it is told to stop. The operator then exits, because
+    /// Starts a task. Cancels `failure` if it ends or panics before it is told to stop. The operator then exits, because
     /// a restart is better than an operator with a missing task.
-    pub fn start<F>(name: &'static str, alarm: &CancellationToken, run: impl FnOnce(CancellationToken) -> F) -> Self
+    pub fn start<F>(name: &'static str, failure: &CancellationToken, run: impl FnOnce(CancellationToken) -> F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let stop = CancellationToken::new();
         let work = AssertUnwindSafe(run(stop.clone())).catch_unwind();
-        let (is_stopping, alarm) = (stop.clone(), alarm.clone());
+        let (is_stopping, failure) = (stop.clone(), failure.clone());
         let task = tokio::spawn(async move {
             let result = work.await;
             if !is_stopping.is_cancelled() {
                 tracing::error!(task = name, panicked = result.is_err(), "an internal task has stopped unexpectedly");
-                alarm.cancel();
+                failure.cancel();
             }
         });
         Self { stop, task }
     }
 
     /// Starts a task that never ends by itself. [`Self::stop`] drops it where it waits.
-    pub fn start_future<F>(name: &'static str, alarm: &CancellationToken, work: F) -> Self
+    pub fn start_future<F>(name: &'static str, failure: &CancellationToken, work: F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        Self::start(name, alarm, |stop| async move {
+        Self::start(name, failure, |stop| async move {
             let _ = stop.run_until_cancelled_owned(work).await;
         })
     }
@@ -63,30 +63,30 @@ mod tests {
 
     use super::*;
 
-    async fn rings(alarm: &CancellationToken) -> bool {
-        timeout(Duration::from_secs(1), alarm.cancelled()).await.is_ok()
+    async fn rings(failure: &CancellationToken) -> bool {
+        timeout(Duration::from_secs(1), failure.cancelled()).await.is_ok()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unexpected_task_exit_or_panic_raises_the_alarm() {
-        let alarm = CancellationToken::new();
-        let _ended = OperatorTask::start_future("ended", &alarm, ready(()));
-        assert!(rings(&alarm).await);
-        let alarm = CancellationToken::new();
-        let _broken = OperatorTask::start_future("broken", &alarm, async { panic!("broken") });
-        assert!(rings(&alarm).await);
+    async fn unexpected_task_exit_or_panic_is_a_failure() {
+        let failure = CancellationToken::new();
+        let _ended = OperatorTask::start_future("ended", &failure, ready(()));
+        assert!(rings(&failure).await);
+        let failure = CancellationToken::new();
+        let _broken = OperatorTask::start_future("broken", &failure, async { panic!("broken") });
+        assert!(rings(&failure).await);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stopping_a_task_does_not_raise_the_alarm() {
-        let alarm = CancellationToken::new();
-        let orderly = OperatorTask::start("orderly", &alarm, |stop| async move { stop.cancelled().await });
-        let endless = OperatorTask::start_future("endless", &alarm, pending());
-        let stubborn = OperatorTask::start("stubborn", &alarm, |_| pending());
-        assert!(!rings(&alarm).await);
+    async fn stopping_a_task_is_not_a_failure() {
+        let failure = CancellationToken::new();
+        let orderly = OperatorTask::start("orderly", &failure, |stop| async move { stop.cancelled().await });
+        let endless = OperatorTask::start_future("endless", &failure, pending());
+        let stubborn = OperatorTask::start("stubborn", &failure, |_| pending());
+        assert!(!rings(&failure).await);
         for task in [orderly, endless, stubborn] {
             task.stop().await;
         }
-        assert!(!rings(&alarm).await);
+        assert!(!rings(&failure).await);
     }
 }

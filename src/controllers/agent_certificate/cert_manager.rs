@@ -65,7 +65,7 @@ pub(super) struct CertManager<'a> {
 }
 
 impl CertManager<'_> {
-    /// Updates the metric of pending requests, and drops the findings of fleets that have none. Also reports that
+    /// Updates the metric of pending requests, and drops the faults of fleets that have none. Also reports that
     /// cert-manager is missing, so that users learn it before an agent needs a certificate. Never returns.
     pub(super) async fn report_regularly(self) {
         let mut is_missing = false;
@@ -78,9 +78,9 @@ impl CertManager<'_> {
             let pending: Vec<_> = self.context.certificates.all().into_iter().filter(|it| it.needs_answer()).collect();
             self.context.metrics.pending.set(pending.len().try_into().unwrap_or(i64::MAX));
             let waiting: BTreeSet<_> = pending.iter().map(|it| ObjectKey::new(&it.key.namespace, &it.fleet)).collect();
-            self.context.report(|findings| {
-                findings.fleets.retain(|it, why| fleets.contains(it) && waiting.contains(it) && why != NOT_INSTALLED);
-                findings.fleets.extend(fleets.into_iter().filter(|_| is_missing).map(|it| (it, NOT_INSTALLED.into())));
+            self.context.report(|faults| {
+                faults.fleets.retain(|it, why| fleets.contains(it) && waiting.contains(it) && why != NOT_INSTALLED);
+                faults.fleets.extend(fleets.into_iter().filter(|_| is_missing).map(|it| (it, NOT_INSTALLED.into())));
             });
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
@@ -101,7 +101,7 @@ impl CertManager<'_> {
         ca: &SigningCa,
     ) -> Option<Value> {
         let (fleet, now) = (ObjectKey::new(&secret.key.namespace, &secret.fleet), Timestamp::now());
-        if self.context.findings.borrow().fleets.get(&fleet).is_some_and(|why| why == NOT_INSTALLED) {
+        if self.context.faults.borrow().fleets.get(&fleet).is_some_and(|why| why == NOT_INSTALLED) {
             return None;
         }
         let object = request_object(secret, csr, issuer, duration);
@@ -115,13 +115,13 @@ impl CertManager<'_> {
         let patch = match response {
             IssuerResponse::Issued(signed) => secret.issue_patch(&signed, Signer::External),
             IssuerResponse::Refused(why) => secret.refusal_patch(&why, now),
-            // Without a message, the issuer may not have seen this request yet, so the fleet's finding stays.
+            // Without a message, the issuer may not have seen this request yet, so the fleet's fault stays.
             IssuerResponse::Pending(why) => {
-                self.context.report(|findings| findings.fleets.extend(why.map(|why| (fleet, why))));
+                self.context.report(|faults| faults.fleets.extend(why.map(|why| (fleet, why))));
                 return None;
             }
         };
-        self.context.report(|findings| findings.fleets.remove(&fleet));
+        self.context.report(|faults| faults.fleets.remove(&fleet));
         Some(patch)
     }
 

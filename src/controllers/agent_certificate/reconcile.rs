@@ -160,7 +160,7 @@ impl<'a> CertificateReconciler<'a> {
             CertificateStep::RemovePreviousCertificate(it) => self.patch(it, it.remove_previous_patch(), None).await?,
             CertificateStep::DeleteSecret(secret) => self.delete(secret).await?,
             CertificateStep::AddFinalizer => self.set_finalizer(agent, Some(REVOCATION_FINALIZER)).await?,
-            CertificateStep::UpdateRevocationList => self.context.list_outdated.send_modify(|it| *it = true),
+            CertificateStep::UpdateRevocationList => self.context.crl_update_requested.send_modify(|it| *it = true),
             CertificateStep::RemoveFinalizer => self.set_finalizer(agent, None).await?,
         }
         Ok(())

@@ -59,7 +59,7 @@ impl RevocationPlanner<'_> {
 
     /// Returns the entries that the list lacks for all revoked agents. Returns none until a plan has asked for one.
     pub(in crate::controllers) fn all_missing_entries(&self, context: &CertificateContext) -> Vec<Revocation> {
-        let agents = revoked_agents(context).into_iter().filter(|_| *context.list_outdated.borrow());
+        let agents = revoked_agents(context).into_iter().filter(|_| *context.crl_update_requested.borrow());
         agents.flat_map(|agent| self.missing_entries(&ObservedCertificates::read(&agent, context))).collect()
     }
 

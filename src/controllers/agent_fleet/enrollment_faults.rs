@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use crate::{
     api::{agent_fleet::AgentFleet, enrollment::EnrollmentMethod},
-    controllers::certificate_context::Findings,
+    controllers::certificate_context::IssuerFaults,
     kubernetes::ObjectKey,
 };
 
 /// Returns why the fleet's members cannot get certificates. A problem with the operator's CA affects all fleets,
 /// whichever issuer signs.
-pub fn issuer_fault(fleet: &ObjectKey, findings: &Findings) -> Option<String> {
-    findings.authority.as_ref().or_else(|| findings.fleets.get(fleet)).cloned()
+pub fn issuer_fault(fleet: &ObjectKey, faults: &IssuerFaults) -> Option<String> {
+    faults.authority.as_ref().or_else(|| faults.fleets.get(fleet)).cloned()
 }
 
 /// Returns a message about the first unusable Secret in the fleet's `enrollment.clientCAs`.
@@ -59,10 +59,10 @@ mod tests {
     fn unusable_operator_ca_is_reported_on_every_fleet() {
         let edge = ObjectKey::new("telemetry", "edge");
         let fleets = BTreeMap::from([(edge.clone(), "cert-manager is missing".to_owned())]);
-        let of_fleet = Findings { authority: None, fleets };
+        let of_fleet = IssuerFaults { authority: None, fleets };
         assert_eq!(issuer_fault(&edge, &of_fleet).as_deref(), Some("cert-manager is missing"));
         assert_eq!(issuer_fault(&ObjectKey::new("bank", "edge"), &of_fleet), None);
-        let of_all = Findings { authority: Some("no CA".into()), ..of_fleet };
+        let of_all = IssuerFaults { authority: Some("no CA".into()), ..of_fleet };
         assert_eq!(issuer_fault(&ObjectKey::new("bank", "edge"), &of_all).as_deref(), Some("no CA"));
     }
 }

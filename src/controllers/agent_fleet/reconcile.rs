@@ -46,7 +46,7 @@ const NAME_TAKEN: &str = "it exists, but its content is not from the operator; d
 pub async fn run(context: &Arc<LeaderContext>) {
     let (replica, store) = (&context.replica, context.fleets.store.clone());
     let client_cas = WatchStream::new(replica.unusable_cas.clone()).map(drop);
-    let issuers = WatchStream::new(replica.certificates.findings.subscribe()).map(drop);
+    let issuers = WatchStream::new(replica.certificates.faults.subscribe()).map(drop);
     let offers = WatchStream::new(replica.fleet_cache.generation()).map(drop);
     let all_fleets = stream::select(stream::select(client_cas, issuers), offers)
         .map(move |()| store.state().iter().map(|fleet| ObjectKey::of(&**fleet)).collect());
@@ -180,7 +180,7 @@ fn enrollment_faults(
     let (key, target) = (ObjectKey::of(fleet), revision.iter().filter_map(|compiled| compiled.settings.as_ref()));
     let mut settings = offer.revisions.iter().filter_map(|it| it.settings()).map(AsRef::as_ref).chain(target);
     let needs_issuer = settings.any(|settings| settings.certificate == RevisionCertificate::Issued);
-    let issuer = issuer_fault(&key, &context.replica.certificates.findings.borrow()).filter(|_| needs_issuer);
+    let issuer = issuer_fault(&key, &context.replica.certificates.faults.borrow()).filter(|_| needs_issuer);
     let client_ca = client_ca_fault(&key, fleet, &context.replica.unusable_cas.borrow());
     let client_ca = client_ca.map(|why| (FleetReason::ClientCaNotUsable, why));
     client_ca.into_iter().chain(issuer.map(|why| (FleetReason::IssuerNotUsable, why))).collect()

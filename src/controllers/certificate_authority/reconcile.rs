@@ -57,7 +57,7 @@ enum CaReconcileError {
 pub(in crate::controllers) async fn run(context: &CertificateContext) {
     // Another leader may have replaced the CA since this replica was the leader.
     context.ca.send_replace(None);
-    context.list_outdated.send_replace(false);
+    context.crl_update_requested.send_replace(false);
     let key = |name| ObjectKey::new(&context.namespace, name);
     let triggers = stream::select_all([
         context.watches.watch_object::<Secret>(&key(CA_NAME)).map(drop).boxed(),
@@ -65,7 +65,7 @@ pub(in crate::controllers) async fn run(context: &CertificateContext) {
         // The trust store watches the ConfigMaps.
         WatchStream::new(context.trust.subscribe_to_changes()).map(drop).boxed(),
         WatchStream::new(context.named_cas.clone()).map(drop).boxed(),
-        WatchStream::new(context.list_outdated.subscribe()).map(drop).boxed(),
+        WatchStream::new(context.crl_update_requested.subscribe()).map(drop).boxed(),
     ]);
     let reconciler = &CaReconciler { context, requests: ApiRequests::new(WRITE_LIMITS) };
     let reconcile = |()| async move {
@@ -79,7 +79,7 @@ pub(in crate::controllers) async fn run(context: &CertificateContext) {
 fn report(result: Result<(), CaReconcileError>, context: &CertificateContext) -> Duration {
     match result {
         Ok(()) => {
-            context.report(|findings| findings.authority = None);
+            context.report(|faults| faults.authority = None);
             RENEWAL_CHECK_INTERVAL
         }
         Err(CaReconcileError::Request(object, error)) if !matches!(error, RequestError::Refused(_)) => {
@@ -87,7 +87,7 @@ fn report(result: Result<(), CaReconcileError>, context: &CertificateContext) ->
             RETRY_DELAY
         }
         Err(error) => {
-            if context.report(|findings| findings.authority = Some(error.to_string())) {
+            if context.report(|faults| faults.authority = Some(error.to_string())) {
                 tracing::error!(%error, "cannot issue certificates");
             }
             ADMIN_RETRY_DELAY

@@ -27,7 +27,7 @@ use crate::{
     },
     controllers::{
         agent_certificate, certificate_authority,
-        certificate_context::{CertificateContext, Findings},
+        certificate_context::{CertificateContext, IssuerFaults},
     },
     kubernetes::{ObjectKey, Scope},
 };
@@ -37,7 +37,7 @@ pub(super) struct Bench {
     pub(super) certificates: CertificateCache,
     pub(super) trust: TrustStore,
     context: Arc<CertificateContext>,
-    pub(super) findings: watch::Receiver<Findings>,
+    pub(super) faults: watch::Receiver<IssuerFaults>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -57,8 +57,8 @@ impl Bench {
     fn with_trust(server: &ApiServer, resources: &Resources, trust: TrustStore) -> Self {
         let context =
             Arc::new(CertificateContext { trust: trust.clone(), ..CertificateContext::empty(server.client()) });
-        let (certificates, findings, leader) =
-            (context.certificates.clone(), context.findings.subscribe(), Arc::clone(&context));
+        let (certificates, faults, leader) =
+            (context.certificates.clone(), context.faults.subscribe(), Arc::clone(&context));
         let tasks = vec![
             tokio::spawn(context.agents.clone().run(server.client().into(), Scope::All)),
             tokio::spawn(certificates.clone().run(server.client().into(), Scope::All)),
@@ -67,7 +67,7 @@ impl Bench {
                 tokio::join!(certificate_authority::run(&leader), agent_certificate::run(&leader));
             }),
         ];
-        let bench = Self { server: server.clone(), certificates, trust, context, findings, tasks };
+        let bench = Self { server: server.clone(), certificates, trust, context, faults, tasks };
         bench.set(resources);
         bench
     }
@@ -277,9 +277,9 @@ async fn invalid_ca_secret_is_reported_and_not_changed() {
         "metadata": {"namespace": "opamp-system", "name": "opamp-ca"}, "data": {"tls.crt": "Y2FuYXJ5", "tls.key": ""}});
     server.put("secrets", &secret);
     let bench = Bench::start(&server, &resources_of([]));
-    let mut findings = bench.findings.clone();
-    findings.changed().await.unwrap();
-    let reported = findings.borrow().authority.clone().unwrap();
+    let mut faults = bench.faults.clone();
+    faults.changed().await.unwrap();
+    let reported = faults.borrow().authority.clone().unwrap();
     assert!(reported.contains("Secret opamp-ca") && reported.contains("backup"), "{reported}");
     assert_eq!(server.get("secrets", "opamp-system", "opamp-ca").unwrap()["data"], secret["data"]);
 }
@@ -291,16 +291,16 @@ async fn a_refused_write_of_the_ca_is_reported_and_retried_after_a_minute() {
     bench.until("all objects exist", |bench| bench.trust.snapshot().revocations().is_some()).await;
     server.forbid(&["POST secrets"]);
     server.delete("secrets", "opamp-system", "opamp-ca");
-    let finding = |bench: &Bench| bench.findings.borrow().authority.clone();
-    bench.until("it is reported", |bench| finding(bench).is_some()).await;
+    let fault = |bench: &Bench| bench.faults.borrow().authority.clone();
+    bench.until("it is reported", |bench| fault(bench).is_some()).await;
     let expected = "cannot update opamp-ca: the API server rejected the request: 403 Forbidden";
-    assert_eq!(finding(&bench).as_deref(), Some(expected));
+    assert_eq!(fault(&bench).as_deref(), Some(expected));
     let writes = server.writes().len();
     sleep(Duration::from_secs(59)).await;
     // Events of the watches cause further reconciles.
     assert!(server.writes().len() < writes + 5, "not every second");
     server.forbid(&[]);
-    bench.until("it is written", |bench| finding(bench).is_none()).await;
+    bench.until("it is written", |bench| fault(bench).is_none()).await;
 }
 
 #[tokio::test(start_paused = true)]

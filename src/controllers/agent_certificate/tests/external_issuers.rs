@@ -199,8 +199,8 @@ async fn missing_cert_manager_is_reported_and_issuance_starts_once_installed() {
     server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
     let bench = Bench::start(&server, &two_agents());
     let fleet = ObjectKey::new("telemetry", "edge");
-    let reported = |bench: &Bench| bench.findings.borrow().fleets.get(&fleet).cloned();
-    bench.until("the finding is reported", |bench| reported(bench).is_some()).await;
+    let reported = |bench: &Bench| bench.faults.borrow().fleets.get(&fleet).cloned();
+    bench.until("the fault is reported", |bench| reported(bench).is_some()).await;
     assert!(reported(&bench).unwrap().starts_with("cert-manager is not installed"));
     server.remove_kinds(&[]);
     bench.until("both requests exist", |_| server.list(REQUESTS).len() == 2).await;
@@ -239,11 +239,11 @@ async fn missing_cert_manager_is_reported_before_the_first_request() {
     let mut resources = two_agents();
     resources.members.clear();
     let bench = Bench::start(&server, &resources);
-    let reported = |bench: &Bench| bench.findings.borrow().fleets.get(&ObjectKey::new("telemetry", "edge")).cloned();
+    let reported = |bench: &Bench| bench.faults.borrow().fleets.get(&ObjectKey::new("telemetry", "edge")).cloned();
     for (unknown, expected) in [(&[REQUESTS][..], true), (&[], false), (&[REQUESTS], true)] {
         server.remove_kinds(unknown);
         let start = Instant::now();
-        bench.until("the finding is reported", |bench| reported(bench).is_some() == expected).await;
+        bench.until("the fault is reported", |bench| reported(bench).is_some() == expected).await;
         assert!(start.elapsed() < Duration::from_secs(6), "{:?}", start.elapsed());
     }
 }
@@ -274,17 +274,17 @@ async fn missing_issuer_is_reported_until_it_signs_a_request() {
         "message": "Referenced issuer not found"}]});
     bench.until("the request exists", |_| requests().len() == 1).await;
     change(&server, REQUESTS, &requests()[0], &missing);
-    let is_reported = |bench: &Bench| !bench.findings.borrow().fleets.is_empty();
-    bench.until("the finding is reported", is_reported).await;
+    let is_reported = |bench: &Bench| !bench.faults.borrow().fleets.is_empty();
+    bench.until("the fault is reported", is_reported).await;
 
     let (key, newcomer) = member(2, Eligibility::Admitted, KeyOrigin::Operator);
     resources.members.insert(key, newcomer);
-    let mut findings = bench.findings.clone();
-    findings.mark_unchanged();
+    let mut faults = bench.faults.clone();
+    faults.mark_unchanged();
     bench.set(&resources);
     bench.until("another asks", |_| requests().len() == 2).await;
     tokio::time::sleep(Duration::from_secs(30)).await;
-    assert!(is_reported(&bench) && !findings.has_changed().unwrap(), "a new request keeps the finding");
+    assert!(is_reported(&bench) && !faults.has_changed().unwrap(), "a new request keeps the fault");
 
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
     let first = requests().into_iter().find(|object| !object["status"].is_null()).unwrap();
@@ -318,7 +318,7 @@ async fn cert_manager_errors_are_reported_but_normal_waiting_is_not() {
         let bench = start_with_request_condition(&condition).await;
         let refused =
             |bench: &Bench| bench.certificates.of_agent(&uid(1))[0].refusal.clone().map(|refused| refused.reason);
-        let waits = |bench: &Bench| bench.findings.borrow().fleets.values().next().cloned();
+        let waits = |bench: &Bench| bench.faults.borrow().fleets.values().next().cloned();
         match expected {
             Ok("") => tokio::time::sleep(Duration::from_secs(30)).await,
             Ok(_) => bench.until(case, |bench| waits(bench).is_some()).await,

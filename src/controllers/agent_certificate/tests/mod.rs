@@ -179,8 +179,8 @@ impl CertificateContext {
             metrics: CertificateMetrics::default(),
             named_cas: watch::Sender::default().subscribe(),
             ca: watch::Sender::default(),
-            list_outdated: watch::Sender::default(),
-            findings: watch::Sender::default(),
+            crl_update_requested: watch::Sender::default(),
+            faults: watch::Sender::default(),
         }
     }
 }
