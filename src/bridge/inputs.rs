@@ -95,10 +95,9 @@ impl AgentInputs<'_> {
         }
         // If no Secret contains the certificate any more, it was replaced because its CA is no longer trusted.
         !certificates.iter().any(|it| {
-            let is_external = it.issued.as_ref().is_some_and(|bundle| bundle.signer == Signer::External);
             it.certificates().any(|stored| {
                 stored.serial == serial
-                    && (is_external || self.trust.trusts(&stored.issuer))
+                    && (stored.signer == Signer::External || self.trust.trusts(&stored.issuer))
                     && !self.trust.is_revoked(&stored.issuer, &stored.serial)
             })
         })

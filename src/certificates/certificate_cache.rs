@@ -148,8 +148,8 @@ impl CertificateCache {
             Ok(found) => return Ok(found),
             Err(refusal) => refusal,
         };
-        let is_external = |it: &AgentCertificate| it.issued.as_ref().is_some_and(|it| it.signer == Signer::External);
-        let (found, stored) = self.find_holder(certificate).filter(|(found, _)| is_external(found)).ok_or(refusal)?;
+        let (found, stored) =
+            self.find_holder(certificate).filter(|(_, stored)| stored.signer == Signer::External).ok_or(refusal)?;
         let StoredCertificate { issuer, serial, not_before, not_after, .. } = stored;
         if trust.is_revoked(&issuer, &serial) {
             return Err(ClientCertificateError::Revoked);
@@ -173,9 +173,9 @@ impl CertificateCache {
     pub fn is_still_valid(&self, trust: &TrustSnapshot, identity: &Identity, issuer: KeyId, serial: &[u8]) -> bool {
         let Identity::Certificate { namespace, uid, .. } = identity else { return true };
         let Some(serial) = Serial::from_der(serial) else { return false };
-        let is_it = |stored: &StoredCertificate| stored.issuer == issuer && stored.serial == serial;
+        let is_same = |stored: &StoredCertificate| stored.issuer == issuer && stored.serial == serial;
         let is_external = |it: &Arc<AgentCertificate>| {
-            it.issued.as_ref().is_some_and(|bundle| bundle.signer == Signer::External) && it.certificates().any(is_it)
+            it.certificates().any(|stored| stored.signer == Signer::External && is_same(stored))
         };
         !trust.is_revoked(&issuer, &serial)
             && (trust.trusts(&issuer) || self.of_agent_in(namespace, uid).iter().any(is_external))

@@ -30,8 +30,7 @@ const MAX_REFUSAL_PERIOD: Duration = Duration::from_secs(3_600);
 /// it restarts.
 const MAX_KEYS_PER_AGENT: usize = 4;
 const KEY_LIMIT_PERIOD: Duration = Duration::from_secs(60);
-/// Maximum number of attempts if another client changes the Secret between reading and writing. More than two conflicts
-/// in a row are no coincidence.
+/// Maximum number of attempts if another client changes the Secret between reading and writing.
 const MAX_ATTEMPTS: usize = 3;
 
 /// The result of submitting a request.
@@ -142,7 +141,7 @@ impl CertificateRequestSubmitter {
                 if let Some(answer) = answer_repeated(known, holder, &self.trust.snapshot(), validity, now) {
                     return Ok(answer);
                 }
-                let patch = Patch::Merge(known.renewal_patch(&holder.fleet));
+                let patch = Patch::Merge(known.renewal_patch(&holder.fleet, request.pem()));
                 self.requests.write(secrets.patch(&key.name, &PatchParams::default(), &patch)).await
             } else {
                 self.requests.write(secrets.create(&post_parameters(), &secret)).await
@@ -205,10 +204,10 @@ mod tests {
         let granted = patched(&asked, &read(&asked).issue_patch(&issued, Signer::Operator));
         let refused = patched(&asked, &read(&asked).refusal_patch("no", at(0)));
         let refused_again = patched(
-            &patched(&refused, &read(&refused).renewal_patch("edge")),
+            &patched(&refused, &read(&refused).renewal_patch("edge", request.pem())),
             &read(&asked).refusal_patch("no", at(60)),
         );
-        let renewing = patched(&granted, &read(&granted).renewal_patch("edge"));
+        let renewing = patched(&granted, &read(&granted).renewal_patch("edge", request.pem()));
         let moved = CertificateHolder { fleet: "other".into(), ..holder(1) };
         let waits = || Some(CertificateRequestSubmission::Pending);
         let refusal = || Some(CertificateRequestSubmission::Refused("no".into()));
@@ -228,7 +227,7 @@ mod tests {
             let found = answer_repeated(&read(secret), &holder, &trusting(trusted), Validity::default(), at(seconds));
             assert_eq!(found, expected, "{case}");
         }
-        let renewal = read(&granted).renewal_patch("edge");
+        let renewal = read(&granted).renewal_patch("edge", request.pem());
         assert_eq!(renewal["metadata"]["annotations"]["opamp.dev/renew"], issued.serial.to_string());
     }
 }

@@ -35,7 +35,7 @@ impl Validity {
     /// once, again and again.
     pub fn renewal_time(&self, agent: &InstanceUid, bundle: &IssuedCertificateBundle) -> Timestamp {
         let StoredCertificate { not_before, not_after, .. } = bundle.certificate;
-        let issued_at = match bundle.signer {
+        let issued_at = match bundle.certificate.signer {
             Signer::Operator => saturating_add(not_before, BACKDATED),
             // External issuers backdate by any amount, and some issue certificates for longer than requested.
             Signer::External => not_before.max(saturating_sub(not_after, self.duration)),
@@ -84,9 +84,8 @@ mod tests {
         for (signer, not_before) in [(Signer::Operator, -300), (Signer::External, 0)] {
             let (not_before, not_after) = (at(not_before), at(60));
             let (issuer, serial) = (KeyId::from_spki(b"issuer"), Serial::from_der(&[1]).unwrap());
-            let certificate = StoredCertificate { digest: [0; 32], issuer, serial, not_before, not_after };
-            let granted =
-                IssuedCertificateBundle { chain: "".into(), ca: "".into(), signer, certificate, previous: None };
+            let certificate = StoredCertificate { digest: [0; 32], signer, issuer, serial, not_before, not_after };
+            let granted = IssuedCertificateBundle { chain: "".into(), ca: "".into(), certificate, previous: None };
             let moment = validity.renewal_time(&uid(1), &granted);
             assert!((at(22)..=at(30)).contains(&moment), "{signer:?}: {moment}");
         }
@@ -98,13 +97,14 @@ mod tests {
         for (case, not_before, not_after) in [("an hour", -3_600, 600), ("not at all", 0, 600), ("longer", 0, 86_400)] {
             let certificate = StoredCertificate {
                 digest: [0; 32],
+                signer: Signer::External,
                 issuer: KeyId::from_spki(b"issuer"),
                 serial: Serial::from_der(&[1]).unwrap(),
                 not_before: at(not_before),
                 not_after: at(not_after),
             };
             let (chain, ca) = ("".into(), "".into());
-            let granted = IssuedCertificateBundle { chain, ca, signer: Signer::External, certificate, previous: None };
+            let granted = IssuedCertificateBundle { chain, ca, certificate, previous: None };
             let left = not_after - (validity.renewal_time(&uid(1), &granted).as_second() - at(0).as_second());
             assert!((300..=375).contains(&left), "{case}: {left} s before its end");
         }

@@ -153,6 +153,7 @@ mod tests {
     fn issued(private_key: Option<&str>) -> AgentCertificate {
         let held = StoredCertificate {
             digest: [1; 32],
+            signer: Signer::Operator,
             issuer: KeyId([2; 32]),
             serial: Serial::random(),
             not_before: Timestamp::MIN,
@@ -161,7 +162,6 @@ mod tests {
         let bundle = IssuedCertificateBundle {
             chain: "the chain".into(),
             ca: "the CA".into(),
-            signer: Signer::Operator,
             certificate: held,
             previous: None,
         };

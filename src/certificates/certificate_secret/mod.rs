@@ -45,6 +45,8 @@ pub const SERIAL_ANNOTATION: &str = "opamp.dev/serial";
 pub const NOT_AFTER_ANNOTATION: &str = "opamp.dev/not-after";
 /// Annotation with the issuer that signed the certificate, as in `enrollment.certificates.issuer`.
 pub const ISSUER_ANNOTATION: &str = "opamp.dev/issuer";
+/// Annotation with the issuer of the previous certificate. The fleet may have changed its issuer since then.
+const PREVIOUS_ISSUER_ANNOTATION: &str = "opamp.dev/previous-issuer";
 /// Annotation with the reason why the request was refused.
 pub const REFUSED_ANNOTATION: &str = "opamp.dev/refused";
 /// Annotation with the time of the refusal.
@@ -87,6 +89,9 @@ pub enum CertificateSecretError {
     /// A certificate is invalid, belongs to another key, or is a CA certificate.
     #[error("{0} is not a valid certificate for this key")]
     Certificate(&'static str),
+    /// Nothing proves that the owner of the key has requested the certificate of an external issuer.
+    #[error("csr is not signed with the key of the certificate")]
+    Request,
 }
 
 /// Who generated the key.
@@ -114,8 +119,6 @@ pub struct IssuedCertificateBundle {
     pub chain: Arc<str>,
     /// The issuing CA and the CAs above it, in PEM. Empty if the issuer returned none.
     pub ca: Arc<str>,
-    /// Who signed the certificate.
-    pub signer: Signer,
     /// The fields that identify the certificate.
     pub certificate: StoredCertificate,
     /// The previous certificate, which the agent may still use. It is kept until the agent uses the new one.
@@ -150,6 +153,8 @@ impl From<&CertificateSettings> for Signer {
 pub struct StoredCertificate {
     /// SHA-256 of the certificate in DER.
     pub digest: [u8; 32],
+    /// Who signed the certificate.
+    pub signer: Signer,
     /// The id of the issuer's key. If the key is unknown, a digest of the issuer's name.
     pub issuer: KeyId,
     /// The serial number.
@@ -226,6 +231,9 @@ impl AgentCertificate {
             renew_serial: annotation(RENEW_ANNOTATION).and_then(Serial::parse),
             attempt: annotation(ATTEMPT_ANNOTATION).and_then(|text| text.parse().ok()).unwrap_or_default(),
         };
+        if read.origin == KeyOrigin::Agent && read.certificates().any(|stored| stored.signer == Signer::External) {
+            values.check_proof_of_possession()?;
+        }
         // Drop answered CSRs: ten thousand of them would take ten megabytes in each replica.
         read.request = request.filter(|_| read.needs_answer()).map(Into::into);
         Ok(read)
@@ -258,7 +266,7 @@ impl AgentCertificate {
     ) -> Option<&Arc<IssuedCertificateBundle>> {
         self.issued.as_ref().filter(|bundle| {
             let stored = &bundle.certificate;
-            let is_accepted = bundle.signer == Signer::External || is_trusted(&stored.issuer);
+            let is_accepted = stored.signer == Signer::External || is_trusted(&stored.issuer);
             is_accepted && stored.not_before <= now && now < stored.not_after
         })
     }
@@ -358,12 +366,13 @@ impl AgentCertificate {
             CERTIFICATE_KEY: STANDARD.encode(&issued.chain),
             CA_KEY: STANDARD.encode(&issued.ca),
         });
-        if let Some(bundle) = self.issued.as_ref().filter(|bundle| bundle.previous.is_none()) {
-            data[PREVIOUS_CERTIFICATE_KEY] = STANDARD.encode(previous_pem(bundle)).into();
-        }
         let removed = [REFUSED_ANNOTATION, REFUSED_AT_ANNOTATION, ATTEMPT_ANNOTATION, RENEW_ANNOTATION];
         let added = issued_annotations(issued, signer).map(|(name, value)| (name, Some(value)));
-        let annotations = removed.map(|name| (name, None)).into_iter().chain(added).collect();
+        let mut annotations: Value = removed.map(|name| (name, None)).into_iter().chain(added).collect();
+        if let Some(bundle) = self.issued.as_ref().filter(|bundle| bundle.previous.is_none()) {
+            data[PREVIOUS_CERTIFICATE_KEY] = STANDARD.encode(previous_pem(bundle)).into();
+            annotations[PREVIOUS_ISSUER_ANNOTATION] = bundle.certificate.signer.label().into();
+        }
         self.patch(&annotations, &data)
     }
 
@@ -376,21 +385,22 @@ impl AgentCertificate {
     }
 
     /// Returns the merge patch by which a replica requests another certificate for the same key and this fleet, or
-    /// repeats a refused request.
-    pub fn renewal_patch(&self, fleet: &str) -> Value {
+    /// repeats a refused request. Replaces the CSR, because the agent may have corrected the names in it.
+    pub fn renewal_patch(&self, fleet: &str, csr: &[u8]) -> Value {
         let renew = self.issued.as_ref().map(|bundle| bundle.certificate.serial.to_string());
         let mut annotations = json!({REFUSED_ANNOTATION: null, REFUSED_AT_ANNOTATION: null, RENEW_ANNOTATION: renew});
-        if self.refusal.is_some() {
+        // An external issuer may still have a request with the previous CSR, so the next one needs another name.
+        if self.refusal.is_some() || self.needs_answer() {
             annotations[ATTEMPT_ANNOTATION] = self.attempt.saturating_add(1).to_string().into();
         }
-        let mut patch = self.patch(&annotations, &json!({}));
+        let mut patch = self.patch(&annotations, &json!({REQUEST_KEY: STANDARD.encode(csr)}));
         patch["metadata"]["labels"] = json!({FLEET_LABEL: fleet});
         patch
     }
 
     /// Returns the merge patch that removes the previous certificate, once it is no longer needed.
     pub fn remove_previous_patch(&self) -> Value {
-        self.patch(&json!({}), &json!({PREVIOUS_CERTIFICATE_KEY: null}))
+        self.patch(&json!({PREVIOUS_ISSUER_ANNOTATION: null}), &json!({PREVIOUS_CERTIFICATE_KEY: null}))
     }
 
     fn patch(&self, annotations: &Value, data: &Value) -> Value {

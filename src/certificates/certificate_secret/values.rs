@@ -12,7 +12,7 @@ use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 use super::{
     super::{
         agent_name::AgentName,
-        csr::MAX_REQUEST,
+        csr::{CertificateRequest, MAX_REQUEST},
         csr_policy::check_certificate,
         key::{KeyId, PrivateKey},
         pem::{read_certificates, write_certificates},
@@ -20,8 +20,8 @@ use super::{
         x509::{CertificateFields, CertificateRole, is_signed_by},
     },
     CA_KEY, CERTIFICATE_KEY, CertificateRefusal, CertificateSecretError, ISSUER_ANNOTATION, IssuedCertificateBundle,
-    MAX_REASON_CHARS, NAME_PREFIX, PREVIOUS_CERTIFICATE_KEY, PRIVATE_KEY, REFUSED_ANNOTATION, REFUSED_AT_ANNOTATION,
-    REQUEST_KEY, Signer, StoredCertificate, secret_name,
+    MAX_REASON_CHARS, NAME_PREFIX, PREVIOUS_CERTIFICATE_KEY, PREVIOUS_ISSUER_ANNOTATION, PRIVATE_KEY,
+    REFUSED_ANNOTATION, REFUSED_AT_ANNOTATION, REQUEST_KEY, Signer, StoredCertificate, secret_name,
 };
 
 /// Maximum size of a certificate chain in bytes. Four certificates with the largest keys need a third of it. Each
@@ -56,6 +56,14 @@ impl<'a> CertificateSecretValues<'a> {
         if is_for_agent { self.get(REQUEST_KEY, MAX_REQUEST) } else { Err(CertificateSecretError::Name) }
     }
 
+    /// Checks that the key has signed the CSR. Certificates are public: without this check, a user could store the
+    /// certificate of another tenant's client, and so move that client into this fleet.
+    pub(super) fn check_proof_of_possession(&self) -> Result<(), CertificateSecretError> {
+        let request = CertificateRequest::check(self.request()?.unwrap_or_default(), self.agent, |_| false);
+        let is_signed = request.is_ok_and(|request| self.matches_name(&request.key().id()));
+        if is_signed { Ok(()) } else { Err(CertificateSecretError::Request) }
+    }
+
     pub(super) fn private_key(&self) -> Result<Option<PrivateKey>, CertificateSecretError> {
         let Some(bytes) = self.get(PRIVATE_KEY, MAX_KEY_BYTES)? else { return Ok(None) };
         let key = PrivateKey::from_bytes(bytes);
@@ -74,18 +82,21 @@ impl<'a> CertificateSecretValues<'a> {
         let chain = self.certificates(CERTIFICATE_KEY)?;
         let Some(certificate) = chain.first() else { return Ok(None) };
         let ca = self.certificates(CA_KEY)?;
-        let certificate = self.identify(CERTIFICATE_KEY, certificate, [ca.first(), chain.get(1)])?;
+        let certificate = self.identify(CERTIFICATE_KEY, ISSUER_ANNOTATION, certificate, [ca.first(), chain.get(1)])?;
         let previous = self.certificates(PREVIOUS_CERTIFICATE_KEY)?;
         let previous = previous
             .first()
-            .map(|certificate| self.identify(PREVIOUS_CERTIFICATE_KEY, certificate, [previous.get(1), None]))
+            .map(|certificate| {
+                self.identify(
+                    PREVIOUS_CERTIFICATE_KEY,
+                    PREVIOUS_ISSUER_ANNOTATION,
+                    certificate,
+                    [previous.get(1), None],
+                )
+            })
             .transpose()?;
-        // The annotation is written together with the certificate. Without it, a trusted CA must have signed the
-        // certificate.
-        let is_external = self.secret.annotations().get(ISSUER_ANNOTATION).is_some_and(|label| label == "CertManager");
-        let signer = if is_external { Signer::External } else { Signer::Operator };
         let (chain, ca) = (write_certificates(&chain).into(), write_certificates(&ca).into());
-        Ok(Some(IssuedCertificateBundle { chain, ca, signer, certificate, previous }))
+        Ok(Some(IssuedCertificateBundle { chain, ca, certificate, previous }))
     }
 
     /// Returns whether the certificate contains more than the name of this agent. The operator never stores such a
@@ -109,6 +120,7 @@ impl<'a> CertificateSecretValues<'a> {
     fn identify(
         &self,
         key: &'static str,
+        issuer_annotation: &str,
         certificate: &CertificateDer<'static>,
         issuers: [Option<&CertificateDer<'static>>; 2],
     ) -> Result<StoredCertificate, CertificateSecretError> {
@@ -124,7 +136,18 @@ impl<'a> CertificateSecretValues<'a> {
             Some(issuer) => CertificateFields::read(issuer).map_err(|_| wrong)?.key,
             None => fields.issuer_name,
         };
+        // The annotation is written together with the certificate. Without it, a trusted CA must have signed the
+        // certificate.
+        let is_external = self.secret.annotations().get(issuer_annotation).is_some_and(|label| label == "CertManager");
+        let signer = if is_external { Signer::External } else { Signer::Operator };
         let CertificateFields { serial, not_before, not_after, .. } = fields;
-        Ok(StoredCertificate { digest: Sha256::digest(certificate).into(), issuer, serial, not_before, not_after })
+        Ok(StoredCertificate {
+            digest: Sha256::digest(certificate).into(),
+            signer,
+            issuer,
+            serial,
+            not_before,
+            not_after,
+        })
     }
 }

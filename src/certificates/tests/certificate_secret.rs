@@ -100,7 +100,7 @@ fn renewal_with_the_same_key_keeps_the_previous_certificate_until_removed() {
     let read = |secret: &Secret| AgentCertificate::read(secret).unwrap();
     let first = issue(&authority, request.key(), 0);
     secret = patched(&secret, &read(&secret).issue_patch(&first, Signer::Operator));
-    secret = patched(&secret, &read(&secret).renewal_patch("edge"));
+    secret = patched(&secret, &read(&secret).renewal_patch("edge", request.pem()));
     assert!(read(&secret).needs_answer());
     assert!(read(&secret).request.is_some());
     let second = issue(&authority, request.key(), 300);
@@ -123,10 +123,10 @@ fn refusal_remains_until_the_agent_requests_again() {
     assert!(!read.needs_answer());
     let refusal = read.refusal.clone().unwrap();
     assert_eq!((refusal.reason.as_str(), refusal.refused_at), ("the agent is denied", at(5)));
-    let again = patched(&refused, &read.renewal_patch("other"));
+    let again = patched(&refused, &read.renewal_patch("other", b"corrected"));
     let read = AgentCertificate::read(&again).unwrap();
     assert!(read.needs_answer() && !again.annotations().contains_key(REFUSED_ANNOTATION));
-    assert_eq!(read.fleet, "other");
+    assert_eq!((&*read.fleet, read.request.as_deref()), ("other", Some(&b"corrected"[..])));
 }
 
 #[test]

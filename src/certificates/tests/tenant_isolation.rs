@@ -9,13 +9,19 @@ use rustls_pki_types::CertificateDer;
 
 use super::{
     at, authority,
-    certificate_secret::{holder, request},
+    certificate_secret::{holder, patched, request},
 };
 use crate::{
     api::FLEET_LABEL,
     certificates::{
-        ca::CertificateAuthority, certificate_cache::CertificateCache, client_verifier::ClientCertificateError,
-        config_maps::TrustedAuthorities, csr::CertificateRequest, pem::write_certificates, trust_store::TrustSnapshot,
+        ca::CertificateAuthority,
+        certificate_cache::CertificateCache,
+        certificate_secret::{AgentCertificate, CertificateSecretError, Signer},
+        client_verifier::ClientCertificateError,
+        config_maps::TrustedAuthorities,
+        csr::CertificateRequest,
+        pem::write_certificates,
+        trust_store::TrustSnapshot,
         x509::to_offset_date_time,
     },
     kubernetes::Scope,
@@ -100,4 +106,27 @@ fn certificate_for_the_same_key_in_another_namespace_does_not_supersede() {
         certificates.apply_event(&None, Event::Apply(secret));
         assert_eq!(certificates.identify(&trust, &certificate, at(10)).err(), expected, "{case}");
     }
+}
+
+#[test]
+fn external_certificate_needs_a_csr_that_its_key_has_signed() {
+    let victim = request(1);
+    let mut secret = stored(&victim, &signed(&victim, &authority(), 600));
+    for csr in [&b"anything"[..], request(1).pem()] {
+        secret.data.as_mut().unwrap().insert("csr".into(), ByteString(csr.into()));
+        assert_eq!(AgentCertificate::read(&secret), Err(CertificateSecretError::Request));
+    }
+}
+
+#[test]
+fn external_certificate_stays_valid_after_the_operator_renews_it() {
+    let request = request(1);
+    let certificate = signed(&request, &authority(), 600);
+    let secret = stored(&request, &certificate);
+    let renewed = authority().issue_agent(&super::name(1), request.key(), std::time::Duration::from_secs(600), at(5));
+    let patch = AgentCertificate::read(&secret).unwrap().issue_patch(&renewed.unwrap(), Signer::Operator);
+    let certificates = CertificateCache::new(&Scope::All);
+    certificates.apply_event(&None, Event::Apply(patched(&secret, &patch)));
+    let found = certificates.identify(&no_trust(), &certificate, at(10)).unwrap();
+    assert!(certificates.is_still_valid(&no_trust(), &found.identity, found.issuer, found.serial.as_bytes()));
 }

@@ -34,23 +34,20 @@ pub(super) fn answer<'a>(
     now: Timestamp,
 ) -> Result<CsrAction<'a>, AuthorityError> {
     let refuse = |why: &str| Ok(CsrAction::Patch(secret.refusal_patch(why, now)));
-    let (key, request) = match secret.request.as_ref().map(|it| CertificateRequest::check(it, secret.agent, is_known)) {
-        Some(Ok(request)) => (Some(request.key().clone()), Some(request)),
-        Some(Err(error)) => return refuse(&error.to_string()),
-        // The agent wants to renew the certificate of a key that the operator generated.
-        None => (secret.private_key.as_ref().and_then(|key| PublicKey::of(&key.key_pair().ok()?)), None),
-    };
-    let Some(key) = key.filter(|key| secret.matches_key(&key.id())) else {
-        return refuse("the key of the request does not match its Secret");
+    let request = match CertificateRequest::check(secret.request.as_deref().unwrap_or_default(), secret.agent, is_known)
+    {
+        Ok(request) if secret.matches_key(&request.key().id()) => request,
+        Ok(_) => return refuse("the key of the request does not match its Secret"),
+        Err(error) => return refuse(&error.to_string()),
     };
     let name = secret.holder().agent_name(&ca.trusted.cluster);
-    if let (Some(request), Some(issuer)) = (request, &settings.issuer_ref) {
+    if let Some(issuer) = &settings.issuer_ref {
         return match request.check_names(&name) {
             Ok(()) => Ok(CsrAction::Forward(request, issuer)),
             Err(error) => refuse(&error.to_string()),
         };
     }
-    let issued = ca.authority.issue_agent(&name, &key, settings.duration(), now)?;
+    let issued = ca.authority.issue_agent(&name, request.key(), settings.duration(), now)?;
     Ok(CsrAction::Patch(secret.issue_patch(&issued, Signer::Operator)))
 }
 

@@ -5,6 +5,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use anyhow::Context as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{
@@ -20,7 +21,7 @@ use super::{
     cert_manager::CertManager,
     observe::{NamespacedAgent, ObservedCertificates, triggers},
     plan::{CertificatePlan, CertificateStep, plan},
-    revocation::RevocationPlanner,
+    revocation::{RevocationPlanner, plan_without_ca},
 };
 use crate::{
     api::{
@@ -44,9 +45,9 @@ use crate::{
     log_limiter::LogLimiter,
 };
 
-/// The limit of certificates. Each one also causes writes by the replica of its agent.
-const ISSUANCE_LIMITS: RateLimits = RateLimits { per_second: 20, burst: 20 };
-/// The limit of writes of each queue. A certificate takes one write, and two more if cert-manager issues it.
+/// The rate limit for issuing certificates. Each one also causes writes by the replica of its agent.
+const ISSUANCE_LIMITS: RateLimits = RateLimits { per_second: 20, burst: 10 };
+/// The write rate of each queue. A certificate takes one write, and two more if cert-manager issues it.
 const WRITE_LIMITS: RateLimits = RateLimits { per_second: 60, burst: 60 };
 /// Maximum number of agents of each queue whose steps are performed at the same time.
 const MAX_CONCURRENT_AGENTS: usize = 8;
@@ -65,9 +66,11 @@ pub(in crate::controllers) async fn run(context: &CertificateContext) {
     // This cannot fail, because the cache holds the sender.
     let _ = context.fleet_cache.synced().wait_for(|synced| *synced).await;
     let orphans = Mutex::default();
-    let plan_issuance =
-        |observed: &_, ca: &_, now| plan(observed, &mut orphans.lock(), &context.fleet_cache.load(), ca, now);
-    let plan_revocation = |observed: &ObservedCertificates, ca: &SigningCa, now| {
+    let plan_issuance = |observed: &_, ca: Option<&SigningCa>, now| {
+        ca.map(|ca| plan(observed, &mut orphans.lock(), &context.fleet_cache.load(), ca, now)).unwrap_or_default()
+    };
+    let plan_revocation = |observed: &ObservedCertificates, ca: Option<&SigningCa>, now| {
+        let Some(ca) = ca else { return plan_without_ca(observed) };
         let (trust, empty) = (context.trust.snapshot(), Revocations::default());
         RevocationPlanner { list: trust.revocations().map_or(&empty, |it| &it.revocations), ca, now }.plan(observed)
     };
@@ -104,25 +107,25 @@ impl<'a> CertificateReconciler<'a> {
         }
     }
 
-    /// Reconciles one agent. Returns when to reconcile it again if nothing changes. Does nothing without a CA.
+    /// Reconciles one agent. Returns when to reconcile it again if nothing changes.
     async fn reconcile(
         &self,
         agent: NamespacedAgent,
-        plan: impl Fn(&ObservedCertificates, &SigningCa, Timestamp) -> CertificatePlan,
+        plan: impl Fn(&ObservedCertificates, Option<&SigningCa>, Timestamp) -> CertificatePlan,
     ) -> Option<Duration> {
         let current_ca = || self.context.ca.borrow().clone();
         let (observed, now) = (ObservedCertificates::read(&agent, self.context), Timestamp::now());
-        let CertificatePlan { steps, look_again } = plan(&observed, &*current_ca()?, now);
+        let CertificatePlan { steps, look_again } = plan(&observed, current_ca().as_deref(), now);
         if steps.is_empty() {
             return look_again.map(|time| saturating_duration(now, time).min(MAX_DELAY));
         }
         let fleet = observed.object.as_ref().and_then(|object| object.fleet.as_deref());
         let _turn = self.wait_for_turn(ObjectKey::new(&*agent.namespace, fleet.unwrap_or_default())).await;
         // The wait can take minutes, so the first plan may be outdated.
-        let (ca, mut delay) = (current_ca()?, POLL_INTERVAL);
-        for step in plan(&ObservedCertificates::read(&agent, self.context), &ca, Timestamp::now()).steps {
+        let (ca, mut delay) = (current_ca(), POLL_INTERVAL);
+        for step in plan(&ObservedCertificates::read(&agent, self.context), ca.as_deref(), Timestamp::now()).steps {
             // The box keeps the futures of waiting agents small.
-            let Err(error) = Box::pin(self.apply(&step, &agent, &ca)).await else { continue };
+            let Err(error) = Box::pin(self.apply(&step, &agent, ca.as_deref())).await else { continue };
             if let CertificateStep::Answer(_, settings) | CertificateStep::GenerateKey(_, settings) = &step {
                 self.context.metrics.record_issuance(settings.into(), IssueOutcome::Failed);
             }
@@ -144,14 +147,19 @@ impl<'a> CertificateReconciler<'a> {
         self.turns.acquire().await.ok()
     }
 
-    async fn apply(&self, step: &CertificateStep, agent: &NamespacedAgent, ca: &SigningCa) -> anyhow::Result<()> {
-        let now = Timestamp::now();
+    async fn apply(
+        &self,
+        step: &CertificateStep,
+        agent: &NamespacedAgent,
+        ca: Option<&SigningCa>,
+    ) -> anyhow::Result<()> {
+        let (ca, now) = (|| ca.context("there is no CA"), Timestamp::now());
         match step {
-            CertificateStep::Answer(secret, settings) => self.answer(secret, settings, ca).await?,
+            CertificateStep::Answer(secret, settings) => self.answer(secret, settings, ca()?).await?,
             CertificateStep::GenerateKey(holder, settings) => {
                 self.issuance_budget.lock().await.acquire().await;
                 let (api, secret) =
-                    (self.secrets(&holder.namespace), actions::generate_key(holder, settings, ca, now)?);
+                    (self.secrets(&holder.namespace), actions::generate_key(holder, settings, ca()?, now)?);
                 let created = self.requests.write(api.create(&post_parameters(), &secret)).await?;
                 self.record_decision(&created, Some(settings.into()));
                 self.context.certificates.apply_response(created);
@@ -207,11 +215,22 @@ impl<'a> CertificateReconciler<'a> {
         signer.into_iter().for_each(|signer| self.context.metrics.record_issuance(signer, outcome));
     }
 
-    /// Deletes a Secret, unless it has changed since it was read.
+    /// Deletes a Secret, unless it has a newer valid version.
     async fn delete(&self, secret: &AgentCertificate) -> Result<(), RequestError> {
-        let (resource_version, uid) = (Some(secret.resource_version.clone()), Some(secret.object_uid.clone()));
-        let parameters = DeleteParams::default().preconditions(Preconditions { resource_version, uid });
-        match self.requests.write(self.secrets(&secret.key.namespace).delete(&secret.key.name, &parameters)).await {
+        let (api, name) = (&self.secrets(&secret.key.namespace), &secret.key.name);
+        let delete = |resource_version| async move {
+            let preconditions = Preconditions { resource_version, uid: Some(secret.object_uid.clone()) };
+            self.requests.write(api.delete(name, &DeleteParams::default().preconditions(preconditions))).await
+        };
+        let mut deleted = delete(Some(secret.resource_version.clone())).await;
+        // The cache ignores invalid versions, so a retry would conflict again.
+        if deleted.as_ref().is_err_and(RequestError::is_outdated)
+            && let Some(found) = self.requests.send(api.get_opt(name)).await?
+            && AgentCertificate::read(&found).is_err()
+        {
+            deleted = delete(found.resource_version()).await;
+        }
+        match deleted {
             Ok(_) | Err(RequestError::NotFound) => self.context.certificates.apply_deletion(&secret.key),
             Err(error) => return Err(error),
         }

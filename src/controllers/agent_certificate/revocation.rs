@@ -27,6 +27,20 @@ use crate::{
 /// How often a revocation checks whether entries of a full list have expired.
 const FULL_LIST_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Plans the first write while there is no CA to sign the list, so that the revocation survives until there is one.
+pub(super) fn plan_without_ca(observed: &ObservedCertificates) -> CertificatePlan {
+    let needs_finalizer = lacks_finalizer(observed) && !observed.revoked_secrets.is_empty();
+    CertificatePlan {
+        steps: Vec::from_iter(needs_finalizer.then_some(CertificateStep::AddFinalizer)),
+        look_again: None,
+    }
+}
+
+/// Returns whether a revoked Agent can get the finalizer. The API server rejects it once the deletion has started.
+fn lacks_finalizer(observed: &ObservedCertificates) -> bool {
+    observed.is_revoked && observed.object.as_ref().is_some_and(|it| it.deleted.is_none() && !it.is_held_for_revocation)
+}
+
 /// Compares revoked agents with a revocation list.
 pub(in crate::controllers) struct RevocationPlanner<'a> {
     pub list: &'a Revocations,
@@ -39,10 +53,8 @@ impl RevocationPlanner<'_> {
     pub(super) fn plan(&self, observed: &ObservedCertificates) -> CertificatePlan {
         let is_listed = self.missing_entries(observed).is_empty();
         let has_finalizer = observed.object.as_ref().is_some_and(|agent| agent.is_held_for_revocation);
-        // The API server rejects new finalizers for objects that are being deleted.
-        let accepts_finalizer = observed.object.as_ref().is_some_and(|agent| agent.deleted.is_none());
         let mut steps = Vec::new();
-        if !is_listed && observed.is_revoked && accepts_finalizer && !has_finalizer {
+        if !is_listed && lacks_finalizer(observed) {
             steps.push(CertificateStep::AddFinalizer);
         }
         if !is_listed && self.list.free_entries(self.now) > 0 {
@@ -59,7 +71,10 @@ impl RevocationPlanner<'_> {
 
     /// Returns the entries that the list lacks for all revoked agents. Returns none until a plan has asked for one.
     pub(in crate::controllers) fn all_missing_entries(&self, context: &CertificateContext) -> Vec<Revocation> {
-        let agents = revoked_agents(context).into_iter().filter(|_| *context.crl_update_requested.borrow());
+        if !*context.crl_update_requested.borrow() {
+            return Vec::new();
+        }
+        let agents = revoked_agents(context).into_iter();
         agents.flat_map(|agent| self.missing_entries(&ObservedCertificates::read(&agent, context))).collect()
     }
 
@@ -70,7 +85,7 @@ impl RevocationPlanner<'_> {
             |StoredCertificate { issuer, serial, not_after, .. }| Revocation { issuer, serial, holder, at, not_after };
         let certificates = observed.revoked_secrets.iter().flat_map(|secret| secret.certificates());
         let entries: Vec<_> = certificates.filter(|stored| self.is_missing(stored)).cloned().map(entry).collect();
-        if entries.is_empty() { Vec::from_iter(self.placeholder(holder, observed)) } else { entries }
+        if entries.is_empty() { Vec::from_iter(self.holder_entry(holder, observed)) } else { entries }
     }
 
     /// Returns whether a certificate must still be added to the list. Certificates of external issuers are never added,
@@ -82,7 +97,7 @@ impl RevocationPlanner<'_> {
     /// Returns an entry for the certificate in use if a user has deleted its Secret. Each entry revokes all earlier
     /// certificates of its holder, so this one needs no real serial number. The number in the agent's status cannot be
     /// used: a user who can write the status could enter the number of another agent.
-    fn placeholder(&self, holder: HolderId, observed: &ObservedCertificates) -> Option<Revocation> {
+    fn holder_entry(&self, holder: HolderId, observed: &ObservedCertificates) -> Option<Revocation> {
         let used = observed.object.as_ref()?.certificate.as_ref().filter(|_| observed.is_revoked)?;
         let (since, at, ca) = (used.in_use_since?, self.now, self.ca.authority.fields());
         // A time in the future comes from a fast clock. No entry could be later.

@@ -22,7 +22,9 @@ use crate::{
     certificates::{
         ca::AuthorityError,
         client_ca_owners::{ClientCaOwners, OWNERS_NAME},
-        config_maps::{CA_NAME, PublishedRevocations, REVOCATIONS_NAME, TrustedAuthorities, config_map},
+        config_maps::{
+            CA_NAME, PublishedRevocations, REVOCATIONS_NAME, TrustConfigMapError, TrustedAuthorities, config_map,
+        },
         post_parameters,
     },
     controllers::{
@@ -51,6 +53,8 @@ enum CaReconcileError {
     InvalidSecret(#[from] CaStateError),
     #[error(transparent)]
     Signing(#[from] AuthorityError),
+    #[error("ConfigMap {REVOCATIONS_NAME} is invalid ({0}); restore it, or delete it to discard its revocations")]
+    InvalidRevocations(#[from] TrustConfigMapError),
 }
 
 /// Maintains the objects of the CA until the future is dropped.
@@ -159,11 +163,10 @@ impl CaReconciler<'_> {
         found: Option<ConfigMap>,
         ca: &SigningCa,
     ) -> Result<(), CaReconcileError> {
-        let stored = found.as_ref().map(PublishedRevocations::read).transpose().unwrap_or_else(|error| {
-            tracing::error!(%error, "replacing the invalid ConfigMap {REVOCATIONS_NAME}; revocations may be lost");
-            None
-        });
-        let (stored, now) = (stored.or_else(|| self.context.trust.snapshot().revocations().cloned()), Timestamp::now());
+        let last_valid = || self.context.trust.snapshot().revocations().cloned();
+        // An empty list must not replace an invalid one: revoked certificates would become valid again.
+        let read = |found| PublishedRevocations::read(found).or_else(|error| last_valid().ok_or(error));
+        let (stored, now) = (found.as_ref().map(read).transpose()?.or_else(last_valid), Timestamp::now());
         let missing = |list: &_| RevocationPlanner { list, ca, now }.all_missing_entries(self.context);
         let list = plan_revocation_list(stored, missing, &ca.authority, now)?;
         if list.revocations.free_entries(now) == 0 {

@@ -116,13 +116,14 @@ impl Router {
         let shared = &self.shared;
         let received = timeout(shared.limits.body_timeout, self.read(body)).await.or(Err(Rejection::SlowBody))??;
         shared.http_traffic.messages_received.inc();
-        shared.http_traffic.received(received.len());
+        let body_bytes = received.len();
+        shared.http_traffic.received(body_bytes);
         let payload = match coding {
             Coding::Identity => received.finish()?,
             Coding::Gzip => compression::inflate(received, shared.new_message(), &shared.compression_permits).await?,
         };
         // The request has already counted as one message. The next request waits for the rest.
-        self.charge(message_cost(payload.len()) - 1);
+        self.charge(message_cost(payload.len().max(body_bytes)) - 1);
         let connection = shared.connection(ConnectionTransport::Http, principal, peer);
         let exchange = shared.agents.receive(&connection, payload, now());
         if let Some(violation) = &exchange.violation {

@@ -41,6 +41,18 @@ async fn http_post_gets_exactly_one_reply_message() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rate_limit_counts_compressed_bytes_without_content() {
+    let harness = Harness::new(Limits { messages_per_second: 1, message_burst: 1, ..Limits::default() });
+    let empty = gzip(&harness.shared, b"").await;
+    let body = [empty.repeat(10 * 4096 / empty.len()), gzip(&harness.shared, b"report").await].concat();
+    let (mut client, start) = (harness.dial().await, Instant::now());
+    for _ in 0..2 {
+        assert_eq!(client.post(&["Content-Encoding: gzip"], &body).await.status, 200);
+    }
+    assert_eq!(start.elapsed().as_secs(), 11, "one message, and one for each 4 KiB");
+}
+
+#[tokio::test(start_paused = true)]
 async fn http_supports_gzip_requests_and_responses() {
     // HTTP-08, HTTP-11
     let harness = Harness::new(Limits::default());

@@ -422,7 +422,7 @@ async fn issues_2000_certificates_within_the_write_rate_limit() {
     let start = Instant::now();
     bench.until("all are issued", |bench| bench.certificates.all().len() == 2_000).await;
     let took = start.elapsed().as_secs_f64();
-    assert!((95.0..120.0).contains(&took), "20 at once and 20 a second: {took}");
+    assert!((95.0..120.0).contains(&took), "10 at once and 20 a second: {took}");
     assert_eq!(server.writes().len(), 2_000 + 4, "one write each");
 }
 

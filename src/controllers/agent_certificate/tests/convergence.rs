@@ -409,7 +409,7 @@ fn repeated_renewals_keep_the_certificate_in_use() {
         [("first", false), ("second", false), ("third", true), ("used when asked for", false), ("again", false)]
     {
         world.pass(10);
-        let renewal = world.of(1)[0].renewal_patch("edge");
+        let renewal = world.of(1)[0].renewal_patch("edge", &world.secrets[&name].data.as_ref().unwrap()["csr"].0);
         world.secrets.insert(name.clone(), patched(&world.secrets[&name], &renewal));
         world.settle();
         let held = serials(&world);

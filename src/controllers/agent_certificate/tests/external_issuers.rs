@@ -165,7 +165,8 @@ async fn failed_certificate_request_is_recreated_when_the_agent_requests_again()
     bench.until("the request is deleted", |_| server.list(REQUESTS).is_empty()).await;
     let known = bench.certificates.of_agent(&uid(1)).remove(0);
     let mut secret = server.get("secrets", "telemetry", &known.key.name).unwrap();
-    merge(&mut secret, &known.renewal_patch("edge"));
+    let csr = STANDARD.decode(secret["data"]["csr"].as_str().unwrap()).unwrap();
+    merge(&mut secret, &known.renewal_patch("edge", &csr));
     server.put("secrets", &secret);
     bench.until("a new request exists", |_| server.list(REQUESTS).len() == 1).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();

@@ -6,6 +6,7 @@ mod cluster;
 mod controller;
 mod convergence;
 mod external_issuers;
+mod invalid_objects;
 mod plan;
 mod random_events;
 

@@ -15,7 +15,9 @@ use super::{
 use crate::{
     agent_status::agent_summary::AgentSummary,
     api::agent::Access,
+    certificates::csr::CertificateRequest,
     certificates::{certificate_secret::KeyOrigin, revocation_list::Revocations},
+    controllers::agent_certificate::actions::{CsrAction, answer},
     fleets::{FleetCache, FleetEntry, Policy, fleet::Offering},
     revisions::connection_settings::RevisionCertificate,
 };
@@ -124,4 +126,18 @@ fn revocation_in_the_namespace_of_another_tenant_has_no_effect() {
     world.deleted.record_deletion(&foreign.summary("bank"), at(1));
     world.resources.members.insert(super::agent_key("bank", &foreign.agent), foreign);
     assert_eq!(world.steps(), []);
+}
+
+#[test]
+fn renewal_of_an_operator_key_goes_to_the_current_issuer_of_the_fleet() {
+    let mut world = World::new();
+    world.join(1, Eligibility::Admitted, KeyOrigin::Operator);
+    world.settle();
+    let known = world.of(1).remove(0);
+    let key = known.private_key.as_ref().unwrap().key_pair().unwrap();
+    let csr = CertificateRequest::make(&super::name(1), &key).unwrap();
+    let secret = world.secrets.get_mut(&known.key.name).unwrap();
+    *secret = super::certificate_secret::patched(secret, &known.renewal_patch("edge", csr.pem()));
+    let settings = serde_json::from_str(r#"{"issuer": "CertManager", "issuerRef": {"name": "corp"}}"#).unwrap();
+    assert!(matches!(answer(&world.of(1)[0], &settings, |_| false, &world.ca, world.now), Ok(CsrAction::Forward(..))));
 }
