@@ -199,7 +199,7 @@ impl CertificateAuthority {
     }
 
     /// Signs a certificate that is valid for `lifetime`, but not longer than the CA itself. The caller provides the
-    /// profile. This function sets the serial number, the validity period, and that the certificate is not for a CA.
+    /// profile. This function sets the serial number, the validity period, and `CA:FALSE`.
     pub(crate) fn sign(
         &self,
         mut profile: CertificateParams,

@@ -45,7 +45,7 @@ pub enum CsrError {
     #[error("the certificate request must be PEM with exactly one CERTIFICATE REQUEST block")]
     NotPem,
     /// The text contains more than one CSR.
-    #[error("the certificate request must be one block CERTIFICATE REQUEST and nothing else")]
+    #[error("the certificate request must be one CERTIFICATE REQUEST block and nothing else")]
     SeveralBlocks,
     /// The PEM block is not a CSR.
     #[error("the certificate request is not valid PKCS #10")]

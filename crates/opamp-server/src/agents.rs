@@ -89,12 +89,6 @@ pub enum ConnectionRefusal {
         /// The text for the client.
         message: &'static str,
     },
-    /// Status 403: the client is known, but may not connect with this kind of credential.
-    #[error("{message}")]
-    Forbidden {
-        /// The text for the client.
-        message: &'static str,
-    },
     /// Status 429: too many failed attempts from this address.
     #[error("too many failed attempts, try again later")]
     TooManyFailures {

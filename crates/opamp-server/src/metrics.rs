@@ -66,8 +66,6 @@ pub enum HandshakeOutcome {
     Malformed,
     /// Status 401.
     Unauthorized,
-    /// Status 403.
-    Forbidden,
     /// Status 429.
     TooManyFailures,
     /// Status 503: authentication is currently not possible.

@@ -108,7 +108,6 @@ impl TestAuthenticator {
 fn code(refusal: &ConnectionRefusal) -> &'static str {
     match refusal {
         ConnectionRefusal::Unauthorized { .. } => "401",
-        ConnectionRefusal::Forbidden { .. } => "403",
         ConnectionRefusal::TooManyFailures { .. } => "429",
         ConnectionRefusal::Unavailable { .. } => "503",
     }

@@ -84,7 +84,6 @@ impl Rejection {
             | Self::CorruptGzip(_)
             | Self::BrokenBody(_) => StatusCode::BAD_REQUEST,
             Self::Refused(ConnectionRefusal::Unauthorized { .. }) => StatusCode::UNAUTHORIZED,
-            Self::Refused(ConnectionRefusal::Forbidden { .. }) => StatusCode::FORBIDDEN,
             Self::Refused(ConnectionRefusal::TooManyFailures { .. }) => StatusCode::TOO_MANY_REQUESTS,
             Self::Store(StoreError::TooLarge(_)) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::SlowBody => StatusCode::REQUEST_TIMEOUT,
@@ -99,7 +98,6 @@ impl Rejection {
     pub fn outcome(&self) -> HandshakeOutcome {
         match self {
             Self::Refused(ConnectionRefusal::Unauthorized { .. }) => HandshakeOutcome::Unauthorized,
-            Self::Refused(ConnectionRefusal::Forbidden { .. }) => HandshakeOutcome::Forbidden,
             Self::Refused(ConnectionRefusal::TooManyFailures { .. }) => HandshakeOutcome::TooManyFailures,
             Self::Refused(ConnectionRefusal::Unavailable { .. }) => HandshakeOutcome::Unavailable,
             Self::Overload(Overload::Connections) => HandshakeOutcome::TooManyConnections,

@@ -13,7 +13,6 @@ async fn authentication_error_determines_status_and_headers_on_both_transports()
     let mut harness = Harness::new(Limits::default());
     for (credential, status, challenge, retry_after, says) in [
         ("Bearer wrong", 401, Some("Bearer realm=\"opamp\""), None, "no credential is known\n"),
-        ("Bearer forbidden", 403, None, None, "not with this\n"),
         ("Bearer guessed", 429, None, Some(90..=90), "too many failed attempts, try again later\n"),
         ("Bearer away", 503, None, Some(30..=60), "the API server is away\n"),
     ] {

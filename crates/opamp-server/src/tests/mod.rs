@@ -93,7 +93,6 @@ impl Agents for Echo {
         let refusal = match credential {
             None => return ready(Ok(Arc::new(Anonymous) as _)).boxed(),
             Some("Bearer slow") => return pending().boxed(),
-            Some("Bearer forbidden") => ConnectionRefusal::Forbidden { message: "not with this" },
             Some("Bearer guessed") => ConnectionRefusal::TooManyFailures { retry_after: Duration::from_millis(89_001) },
             Some("Bearer away") => ConnectionRefusal::Unavailable { message: "the API server is away" },
             Some(_) => {
