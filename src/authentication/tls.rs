@@ -1,9 +1,8 @@
 //! Checks client certificates in the TLS handshake. Each request then checks the accepted certificate again.
 
-use std::{iter, net::SocketAddr, sync::Arc};
+use std::{iter, net::SocketAddr};
 
 use opamp_server::{CertificateFault, ClientCertificates};
-use rustls::DistinguishedName;
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 use super::{authenticator::Authenticator, error::AuthenticationError, metrics::Method};
@@ -35,11 +34,5 @@ impl ClientCertificates for Authenticator {
         // The client has not yet proved that it has the private key, so the failure does not count against its address.
         self.record_refusal(Method::ClientCertificate, AuthenticationError::from(error).into(), remote, now.instant);
         Err(alert)
-    }
-
-    /// Returns no CA names. The list would reveal which CAs the fleets of all tenants trust. Also, a client that
-    /// follows the list would not present a certificate from an issuer that is not in it.
-    fn authorities(&self) -> Arc<[DistinguishedName]> {
-        Arc::default()
     }
 }

@@ -16,7 +16,7 @@ use rcgen::{
     SerialNumber, date_time_ymd,
 };
 use rustls::{
-    ClientConfig, DistinguishedName, RootCertStore, SupportedProtocolVersion,
+    ClientConfig, RootCertStore, SupportedProtocolVersion,
     crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, UnixTime},
     version::{TLS12, TLS13},
@@ -116,7 +116,6 @@ impl Issued {
 #[derive(Debug)]
 pub struct Trust {
     roots: Mutex<CertificateDer<'static>>,
-    names: Mutex<Arc<[DistinguishedName]>>,
     pub revoked: Mutex<Vec<u8>>,
     /// The number of verifications.
     pub asked: AtomicUsize,
@@ -126,22 +125,16 @@ pub struct Trust {
 
 impl Trust {
     pub fn in_certificates_of(authority: &Authority) -> Arc<Self> {
-        let trust = Self {
+        Arc::new(Self {
             roots: Mutex::new(authority.certificate()),
-            names: Mutex::default(),
             revoked: Mutex::default(),
             asked: AtomicUsize::default(),
             remotes: Mutex::default(),
-        };
-        trust.move_to(authority);
-        Arc::new(trust)
+        })
     }
 
     pub fn move_to(&self, authority: &Authority) {
-        let certificate = authority.certificate();
-        let anchor = anchor_from_trusted_cert(&certificate).unwrap().to_owned();
-        *self.names.lock() = [DistinguishedName::in_sequence(&anchor.subject)].into();
-        *self.roots.lock() = certificate;
+        *self.roots.lock() = authority.certificate();
     }
 }
 
@@ -166,9 +159,5 @@ impl ClientCertificates for Trust {
             return Err(CertificateFault::Revoked);
         }
         Ok(())
-    }
-
-    fn authorities(&self) -> Arc<[DistinguishedName]> {
-        Arc::clone(&self.names.lock())
     }
 }

@@ -310,35 +310,6 @@ async fn replacing_server_certificate_and_ca_keeps_open_websockets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tls_handshake_sends_the_names_of_the_current_cas() {
-    /// Records the names of the authorities that the server sends.
-    #[derive(Debug, Default)]
-    struct Listening(parking_lot::Mutex<Vec<Vec<u8>>>);
-
-    impl ResolvesClientCert for Listening {
-        fn resolve(&self, names: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-            *self.0.lock() = names.iter().map(|name| name.to_vec()).collect();
-            None
-        }
-
-        fn has_certs(&self) -> bool {
-            true
-        }
-    }
-    let secured = TlsHarness::new();
-    for name in ["first", "second"] {
-        secured.trust.move_to(&Authority::new(name));
-        let resolver = Arc::new(Listening::default());
-        let mut config = secured.authority.client(&TLS13, None);
-        config.client_auth_cert_resolver = Arc::clone(&resolver) as _;
-        assert_eq!(secured.connect(&Arc::new(config)).await.unwrap().post(&[], b"report").await.status, 200);
-        let names = resolver.0.lock();
-        assert_eq!(names.len(), 1);
-        assert!(names[0].ends_with(name.as_bytes()), "{names:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn requests_no_client_certificates_without_a_verifier() {
     let secured = TlsHarness::new();
     let tls = ListenerTls::new(Arc::clone(&secured.server_certificate), None).unwrap();

@@ -43,14 +43,13 @@ impl ListenerTls {
         Ok(Self { builder, certificate, clients, ticketer: aws_lc_rs::Ticketer::new()? })
     }
 
-    /// Returns the configuration for one handshake, with the current authorities. It consists of shared parts, so it
-    /// costs little compared with the handshake.
+    /// Returns the configuration for one handshake, with the address of its client. It consists of shared parts, so
+    /// it costs little compared with the handshake.
     pub(super) fn config(&self, remote: SocketAddr) -> Arc<ServerConfig> {
         let builder = match &self.clients {
             Some(clients) => self.builder.clone().with_client_cert_verifier(Arc::new(Verifier {
                 certificates: Arc::clone(clients),
                 remote,
-                authorities: clients.authorities(),
                 algorithms: self.builder.crypto_provider().signature_verification_algorithms,
             })),
             None => self.builder.clone().with_no_client_auth(),

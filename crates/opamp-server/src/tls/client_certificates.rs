@@ -26,10 +26,6 @@ pub trait ClientCertificates: fmt::Debug + Send + Sync + 'static {
         remote: SocketAddr,
         now: UnixTime,
     ) -> Result<(), CertificateFault>;
-
-    /// Returns the names of the trusted authorities. Clients use them to select a certificate; if there are none,
-    /// clients may send any certificate.
-    fn authorities(&self) -> Arc<[DistinguishedName]>;
 }
 
 /// Why a client's certificate is invalid. The client receives the corresponding alert (RFC 8446 §6.2, AMB-43).
@@ -103,7 +99,6 @@ impl From<&webpki::Error> for CertificateFault {
 pub(super) struct Verifier {
     pub(super) certificates: Arc<dyn ClientCertificates>,
     pub(super) remote: SocketAddr,
-    pub(super) authorities: Arc<[DistinguishedName]>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -112,8 +107,10 @@ impl ClientCertVerifier for Verifier {
         false
     }
 
+    /// Returns no CA names. The list would reveal the CAs of all tenants, and clients would not present certificates
+    /// from other issuers.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.authorities
+        &[]
     }
 
     fn verify_client_cert(
