@@ -5,8 +5,8 @@ SHELL := bash
 .DEFAULT_GOAL := help
 MAKEFLAGS += --no-print-directory
 
-# The operator for the end-to-end tests and the demo: optimised, but faster to build than a release.
-E2E_OPERATOR := $(or $(CARGO_TARGET_DIR),target)/e2e/opamp-operator
+# The operator for the end-to-end tests and the demo.
+E2E_OPERATOR := $(or $(CARGO_TARGET_DIR),target)/release/opamp-operator
 
 .PHONY: help
 help: ## List the targets
@@ -78,14 +78,14 @@ e2e: controlplane $(E2E_OPERATOR) ## Run end-to-end tests with real agents, abou
 
 .PHONY: bench
 bench: controlplane $(E2E_OPERATOR) ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, seven minutes)
-	cargo build --locked --profile e2e -p opamp-bench
+	cargo build --locked --release -p opamp-bench
 	OPAMP_OPERATOR_BIN='$(abspath $(E2E_OPERATOR))' BENCH_BIN='$(dir $(abspath $(E2E_OPERATOR)))' tests/bench/run.sh
 	$(MAKE) --no-print-directory e2e TEST=memory::websocket_agent
 
 # Always runs, because cargo decides whether a build is necessary.
 .PHONY: $(E2E_OPERATOR)
 $(E2E_OPERATOR):
-	cargo build --locked --profile e2e --bin opamp-operator
+	cargo build --locked --release --bin opamp-operator
 
 .PHONY: deny
 deny: ## Check licences, sources and advisories of dependencies (needs cargo-deny)
