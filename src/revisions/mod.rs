@@ -3,7 +3,7 @@
 //! [`compile`](compile::compile) turns a fleet's entries, the `RemoteConfig`s that they reference and the bodies of
 //! their files into a revision. If an input is invalid, it returns faults that
 //! name the object and the location, and the fleet continues to offer the last valid revision.
-//! [`inspect`](validation::remote_config::inspect) checks a single `RemoteConfig` for its own status.
+//! [`inspect`] checks a single `RemoteConfig` for its own status.
 //!
 //! The leader stores a [`Revision`](revision::Revision) in a Secret ([`revision_secret`]), which every replica reads.
 
