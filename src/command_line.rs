@@ -51,6 +51,8 @@ pub enum Command {
     Run(Box<RunArguments>),
     /// Print the custom resource definitions as YAML
     Crds,
+    /// Check that an OpAMP server answers
+    Probe(crate::probe::ProbeArguments),
     /// Print the version
     Version,
 }

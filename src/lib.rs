@@ -30,6 +30,7 @@ mod effective_configs;
 pub mod fleets;
 pub mod kubernetes;
 mod log_limiter;
+pub mod probe;
 mod revisions;
 pub mod run;
 

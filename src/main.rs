@@ -1,4 +1,4 @@
-//! The command line program: `run`, `crds` and `version`.
+//! The command line program: `run`, `crds`, `probe` and `version`.
 
 use std::{
     io::{IsTerminal as _, Write as _},
@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use opamp_operator::{
     api,
     command_line::{Command, CommandLine, LogFormat, RunArguments},
-    run,
+    probe, run,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -19,9 +19,14 @@ use tracing_subscriber::EnvFilter;
 const DISABLED_LOG_TARGETS: &str = "kube_client::client=off,kube_runtime::watcher=off";
 
 fn main() -> ExitCode {
+    // If the process contains two providers, rustls cannot choose one by itself.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let result = match CommandLine::from_process().command {
         Command::Run(arguments) => run(*arguments),
         Command::Crds => print(&api::crds::yaml()),
+        Command::Probe(arguments) => tokio::runtime::Runtime::new()
+            .context("cannot start")
+            .and_then(|runtime| print(&runtime.block_on(probe::probe(arguments))?)),
         Command::Version => print(concat!("opamp-operator ", env!("CARGO_PKG_VERSION"), "\n")),
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
@@ -38,8 +43,6 @@ fn run(arguments: RunArguments) -> anyhow::Result<()> {
         LogFormat::Text => log.init(),
         LogFormat::Json => log.json().flatten_event(true).init(),
     }
-    // If the process contains two providers, rustls cannot choose one by itself.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let runtime = tokio::runtime::Runtime::new().context("cannot start")?;
     let result = runtime.block_on(run::run(arguments));
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 /// The modules that each module may use. They must be above it in this list, so that no circle is possible.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("log_limiter", &[]),
+    ("probe", &[]),
     ("api", &[]),
     ("kubernetes", &[]),
     ("revisions", &["api"]),
