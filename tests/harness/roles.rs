@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::ControlPlane;
 
 /// The cluster-wide bindings that `config/rbac` has.
-const BINDINGS: [&str; 2] = ["opamp-operator", "opamp-operator-token-review"];
+const BINDINGS: [&str; 3] = ["opamp-operator-fleets", "opamp-operator-other-operators", "opamp-operator-token-review"];
 
 /// The two variants of the operator's roles.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

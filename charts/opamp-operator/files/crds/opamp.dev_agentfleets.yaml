@@ -1,0 +1,805 @@
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: agentfleets.opamp.dev
+spec:
+  group: opamp.dev
+  names:
+    categories:
+    - opamp
+    kind: AgentFleet
+    plural: agentfleets
+    shortNames:
+    - fleet
+    - fleets
+    singular: agentfleet
+  scope: Namespaced
+  versions:
+  - additionalPrinterColumns:
+    - description: Whether the connected members run the configuration in the spec.
+      jsonPath: .status.conditions[?(@.type=="Ready")].status
+      name: Ready
+      type: string
+    - description: The revision that all members share.
+      jsonPath: .status.currentRevision
+      name: Revision
+      type: string
+    - description: Agents that belong to the fleet.
+      jsonPath: .status.agents.matched
+      name: Agents
+      type: integer
+    - description: Members that are connected.
+      jsonPath: .status.agents.connected
+      name: Connected
+      type: integer
+    - description: Members that have applied the configuration of their revision.
+      jsonPath: .status.agents.upToDate
+      name: Up-To-Date
+      type: integer
+    - description: Members that failed to apply it, or for which a template failed.
+      jsonPath: .status.agents.failed
+      name: Failed
+      type: integer
+    - description: Time since the fleet was created.
+      jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    - description: The revision to which members are updated.
+      jsonPath: .status.updateRevision
+      name: Update
+      priority: 1
+      type: string
+    - description: Why the fleet is ready or not.
+      jsonPath: .status.conditions[?(@.type=="Ready")].reason
+      name: Reason
+      priority: 1
+      type: string
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: |-
+          A group of telemetry agents that are configured together.
+
+          An AgentFleet is to agents what a Deployment is to pods: it selects agents
+          by the attributes that they report, offers them configuration, and reports
+          the result. Each change creates a revision. The operator validates a
+          revision as a whole before it offers it to any agent; while a newer one is
+          invalid, agents still get the last valid one. If a fleet is deleted, its
+          agents stay connected and keep their configuration. The name of a fleet has
+          at most 63 characters.
+        properties:
+          spec:
+            description: The desired state of the fleet.
+            properties:
+              connectionSettings:
+                description: |-
+                  The ConnectionSettings of this namespace that the members get: the
+                  endpoint, credentials and TLS settings of their connection. If they do
+                  not exist, the fleet is `Reconciling, ConnectionSettingsNotFound`. If
+                  this field is absent, members keep their connection settings.
+                properties:
+                  name:
+                    description: |-
+                      The name of ConnectionSettings in this namespace, of 1 to 253
+                      characters.
+                    maxLength: 253
+                    minLength: 1
+                    type: string
+                    x-kubernetes-validations:
+                    - message: "name: must be an object's name of lower case letters, digits, '-' and '.'"
+                      rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                required:
+                - name
+                type: object
+              effectiveConfig:
+                description: |-
+                  How much of each member's effective configuration the operator keeps.
+                  This is the configuration that the agent reports as running.
+
+                  Possible values:
+                  - `None`: nothing.
+                  - `Hash`: the hash and size, in the status of the Agent.
+                  - `Stored`: also the text, in a Secret of type
+                    `opamp.dev/effective-config` that the status of the Agent names. The
+                    operator removes secrets from the text: values from Secrets of this
+                    fleet, values of keys such as password or token, private keys, and
+                    credentials in URLs. Agents with the same configuration share a
+                    Secret. Texts of more than 256 KiB are not stored, nor are more than
+                    100 Secrets per fleet; `status.effectiveConfig.notStored` of the Agent
+                    gives the reason. A Secret that no Agent names is deleted after 10
+                    minutes.
+
+                  Default: `Hash`.
+                enum:
+                - None
+                - Hash
+                - Stored
+                type: string
+              enrollment:
+                description: |-
+                  Decides which agents may join the fleet, and with which credentials.
+                  Agents without credentials can join only if the fleet allows it.
+                properties:
+                  approval:
+                    description: |-
+                      Whether a new agent needs a user's approval.
+
+                      Possible values:
+                      - `Automatic`: a valid credential is sufficient.
+                      - `Manual`: the agent stays pending, `Accepted=False, PendingApproval`,
+                        and gets no offers until its `spec.access` is `Approved`.
+
+                      Default: `Automatic`.
+                    enum:
+                    - Automatic
+                    - Manual
+                    type: string
+                  certificates:
+                    description: |-
+                      How certificates are issued to members whose ConnectionSettings contain
+                      `certificate: {source: Issued}`.
+                    properties:
+                      duration:
+                        description: |-
+                          How long a certificate is valid, in hours, minutes and seconds; at least
+                          `1m`.
+                          Default: `168h`.
+                        maxLength: 32
+                        minLength: 2
+                        type: string
+                        x-kubernetes-validations:
+                        - message: "duration: must be hours, minutes and seconds such as 168h or 1h30m"
+                          rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
+                        - message: "duration: must be at least 1m, so that there is time to renew"
+                          rule: "!self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') || duration(self) >= duration('1m')"
+                      issuer:
+                        description: |-
+                          The signer of the certificates.
+
+                          Possible values:
+                          - `Internal`: the operator, with the CA in its Secret `opamp-ca`.
+                          - `CertManager`: cert-manager. The operator creates a CertificateRequest
+                            in this namespace for the issuer in `issuerRef`.
+
+                          Default: `Internal`.
+                        enum:
+                        - Internal
+                        - CertManager
+                        type: string
+                      issuerRef:
+                        description: "The cert-manager issuer. Set it only with `issuer: CertManager`."
+                        properties:
+                          group:
+                            description: |-
+                              The API group of the issuer, of 1 to 253 characters.
+                              Default: `cert-manager.io`.
+                            maxLength: 253
+                            minLength: 1
+                            type: string
+                          kind:
+                            description: |-
+                              The kind of the issuer, such as `Issuer` or `ClusterIssuer`, of 1 to 63
+                              characters.
+                              Default: `Issuer`.
+                            maxLength: 63
+                            minLength: 1
+                            type: string
+                          name:
+                            description: The name of the issuer, of 1 to 253 characters.
+                            maxLength: 253
+                            minLength: 1
+                            type: string
+                        required:
+                        - name
+                        type: object
+                      renewBefore:
+                        description: |-
+                          How long before its expiry a certificate is renewed. The exact time
+                          differs between agents, so that not all of them renew at once. At least
+                          `10s`, and shorter than `duration`.
+                          Default: `56h`.
+                        maxLength: 32
+                        minLength: 2
+                        type: string
+                        x-kubernetes-validations:
+                        - message: "renewBefore: must be hours, minutes and seconds such as 56h or 1h30m"
+                          rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
+                        - message: "renewBefore: must be at least 10s"
+                          rule: "!self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') || duration(self) >= duration('10s')"
+                    type: object
+                    x-kubernetes-validations:
+                    - message: "issuerRef: must be set if issuer is CertManager, and only then"
+                      rule: (has(self.issuer) && self.issuer == 'CertManager') == has(self.issuerRef)
+                    - message: "renewBefore: must be shorter than duration; the default is 56h"
+                      rule: "(has(self.duration) && !self.duration.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')) || (has(self.renewBefore) && !self.renewBefore.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')) || duration(has(self.renewBefore) ? self.renewBefore : '56h') < duration(has(self.duration) ? self.duration : '168h')"
+                  clientCAs:
+                    description: |-
+                      CAs whose client certificates give access to this fleet. These
+                      certificates are not bound to an agent, so the operator ignores the
+                      names in them. At most 8.
+                    items:
+                      description: A CA whose client certificates give access to a fleet.
+                      properties:
+                        secretRef:
+                          description: |-
+                            A Secret of this namespace that contains one or more CA certificates in
+                            PEM format under the key `ca.crt`. It needs no private key.
+                          properties:
+                            name:
+                              description: The name of the Secret, of 1 to 253 characters.
+                              maxLength: 253
+                              minLength: 1
+                              type: string
+                              x-kubernetes-validations:
+                              - message: "name: must be an object's name of lower case letters, digits, '-' and '.'"
+                                rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                          required:
+                          - name
+                          type: object
+                      required:
+                      - secretRef
+                      type: object
+                    maxItems: 8
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  gateways:
+                    description: |-
+                      Identities that may send messages for many agents of this fleet over one
+                      connection, even if the identity was issued to one agent. At most 64.
+                    items:
+                      description: An identity that may send messages for many agents.
+                      properties:
+                        identity:
+                          description: |-
+                            The identity as `status.connection.identity` of an Agent shows it, such
+                            as `serviceaccount:edge/gateway`, or `certificate:telemetry/edge/`
+                            followed by an `instance_uid`. Of 1 to 1024 characters.
+                          maxLength: 1024
+                          minLength: 1
+                          type: string
+                          x-kubernetes-validations:
+                          - message: "identity: must be an identity as status.connection.identity shows it, such as serviceaccount:edge/gateway"
+                            rule: self.matches('^(token|basic|serviceaccount|certificate|ca):.+/.+$')
+                      required:
+                      - identity
+                      type: object
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - identity
+                    x-kubernetes-list-type: map
+                  methods:
+                    description: |-
+                      The authentication methods that the fleet accepts, at most 8. An agent
+                      that uses none of them cannot join, whatever attributes it reports. If
+                      the list is empty, no agent can join.
+
+                      Possible values:
+                      - `ClientCertificate`: a certificate that the operator issued to this
+                        agent, or one from a CA in `clientCAs`.
+                      - `EnrollmentToken`: the token in a Secret of this namespace of type
+                        `opamp.dev/enrollment-token`. The Secret's label `opamp.dev/fleet`
+                        must name this fleet or be absent.
+                      - `ServiceAccount`: the token of a ServiceAccount. ServiceAccounts of
+                        this namespace use the audience `opamp.dev`; those in
+                        `serviceAccounts` use the audience `opamp.dev/` followed by this
+                        namespace.
+                      - `Basic`: the user name and password in a Secret of this namespace of
+                        type `kubernetes.io/basic-auth`. The Secret's label `opamp.dev/fleet`
+                        must name this fleet.
+                      - `Anonymous`: no credential. Any client that can reach the operator may
+                        join. The operator must permit this for the namespace
+                        (`--anonymous-namespaces`); otherwise the fleet is
+                        `Stalled, AnonymousNotAllowed`.
+
+                      Default: ClientCertificate, EnrollmentToken and ServiceAccount.
+                    items:
+                      description: An authentication method.
+                      enum:
+                      - ClientCertificate
+                      - EnrollmentToken
+                      - ServiceAccount
+                      - Basic
+                      - Anonymous
+                      type: string
+                    maxItems: 8
+                    type: array
+                    x-kubernetes-list-type: set
+                  serviceAccounts:
+                    description: |-
+                      ServiceAccounts of any namespace that may join with a token for the
+                      audience `opamp.dev/` followed by the namespace of this fleet.
+                      ServiceAccounts of this namespace need no entry. At most 64.
+                    items:
+                      description: A ServiceAccount of any namespace.
+                      properties:
+                        name:
+                          description: The name of the ServiceAccount, of 1 to 253 characters.
+                          maxLength: 253
+                          minLength: 1
+                          type: string
+                          x-kubernetes-validations:
+                          - message: "name: must be an object's name of lower case letters, digits, '-' and '.'"
+                            rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                        namespace:
+                          description: The namespace of the ServiceAccount, of 1 to 63 characters.
+                          maxLength: 63
+                          minLength: 1
+                          type: string
+                          x-kubernetes-validations:
+                          - message: "namespace: must be a namespace's name of lower case letters, digits and '-'"
+                            rule: self.matches('^[a-z0-9]([a-z0-9-]*[a-z0-9])?$')
+                      required:
+                      - name
+                      - namespace
+                      type: object
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - namespace
+                    - name
+                    x-kubernetes-list-type: map
+                type: object
+              priority:
+                description: |-
+                  Decides which fleet an agent joins if several select it. Fleets in the
+                  namespace of the Agent come first. Then the highest priority wins, then
+                  the oldest fleet, then the first by namespace and name.
+                  From -1000000 to 1000000. Default: `0`.
+                format: int32
+                maximum: 1000000
+                minimum: -1000000
+                type: integer
+              remoteConfigs:
+                description: |-
+                  The RemoteConfigs of this namespace that the members get, at most 64.
+                  Each name must be unique. If a RemoteConfig does not exist, the fleet is
+                  `Reconciling, RemoteConfigNotFound`. If a member could get two files
+                  with the same name, the fleet is `Stalled, FileNameClash`. If the list
+                  is empty, members keep their configuration.
+                items:
+                  description: A RemoteConfig of a fleet.
+                  properties:
+                    name:
+                      description: The name of a RemoteConfig in this namespace, of 1 to 253 characters.
+                      maxLength: 253
+                      minLength: 1
+                      type: string
+                      x-kubernetes-validations:
+                      - message: "name: must be a RemoteConfig's name of lower case letters, digits, '-' and '.'"
+                        rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                    selector:
+                      description: |-
+                        Selects the members that get this RemoteConfig. If two RemoteConfigs
+                        contain a file with the same name, their selectors must exclude each
+                        other on a key.
+                        Default: all members get it.
+                      properties:
+                        matchAttributes:
+                          additionalProperties:
+                            maxLength: 256
+                            type: string
+                          description: |-
+                            Attributes and their required values. Identifying and non-identifying
+                            attributes are equivalent; if an agent reports the same key in both, the
+                            identifying value is used. Values that are not strings are compared in
+                            their JSON form, as in `status.attributes` of the Agent.
+                            At most 32 keys, values of at most 256 characters.
+                          maxProperties: 32
+                          type: object
+                          x-kubernetes-map-type: atomic
+                          x-kubernetes-validations:
+                          - message: "matchAttributes: an attribute's name must not be empty"
+                            rule: "!('' in self)"
+                        matchExpressions:
+                          description: |-
+                            Requirements for attributes. All of them must be met, together with
+                            `matchAttributes`. At most 32.
+                          items:
+                            description: A requirement for one attribute.
+                            properties:
+                              key:
+                                description: The attribute's name, such as `os.type`, of 1 to 256 characters.
+                                maxLength: 256
+                                minLength: 1
+                                type: string
+                              operator:
+                                description: |-
+                                  How the attribute is compared.
+
+                                  Possible values:
+                                  - `In`: the attribute has one of the values.
+                                  - `NotIn`: the attribute has none of the values, or is absent.
+                                  - `Exists`: the attribute is present, with any value.
+                                  - `DoesNotExist`: the attribute is absent.
+                                enum:
+                                - In
+                                - NotIn
+                                - Exists
+                                - DoesNotExist
+                                type: string
+                              values:
+                                description: |-
+                                  The values for `In` and `NotIn`, at least one. Absent for `Exists` and
+                                  `DoesNotExist`. At most 64 values of at most 256 characters.
+                                items:
+                                  maxLength: 256
+                                  type: string
+                                maxItems: 64
+                                type: array
+                                x-kubernetes-list-type: atomic
+                            required:
+                            - key
+                            - operator
+                            type: object
+                            x-kubernetes-validations:
+                            - message: "values: the operators In and NotIn need at least one value"
+                              rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
+                            - message: "values: must be absent with the operators Exists and DoesNotExist"
+                              rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
+                          maxItems: 32
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      type: object
+                  required:
+                  - name
+                  type: object
+                maxItems: 64
+                type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
+              retention:
+                description: When the operator deletes the objects of disconnected agents.
+                properties:
+                  disconnectedFor:
+                    description: |-
+                      How long an agent must be disconnected before the operator deletes its
+                      Agent object. The format is hours, minutes and seconds, such as `24h` or
+                      `1h30m`; at least `10s`. `Never` keeps the object. If the agent returns
+                      after the deletion, it gets a new object.
+                      Default: `24h`.
+                    maxLength: 32
+                    minLength: 2
+                    type: string
+                    x-kubernetes-validations:
+                    - message: "disconnectedFor: must be Never, or hours, minutes and seconds such as 24h or 1h30m"
+                      rule: self == 'Never' || self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
+                    - message: "disconnectedFor: must be at least 10s, so that an agent that reconnects finds its object"
+                      rule: "!self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') || duration(self) >= duration('10s')"
+                type: object
+              revisionHistoryLimit:
+                description: |-
+                  The number of previous revisions to keep, in addition to those that
+                  members currently get. Each revision is a Secret owned by the fleet.
+                  From 0 to 100. Default: `10`.
+                format: int32
+                maximum: 100
+                minimum: 0
+                type: integer
+              selector:
+                description: |-
+                  Selects the agents of the fleet by the attributes that they report. The
+                  empty selector `{}` selects every agent that has sent its description.
+                  An agent joins only a fleet that also admits it, see `spec.enrollment`.
+                  An agent that joins no fleet is `Matched=False` and gets no offers.
+                properties:
+                  matchAttributes:
+                    additionalProperties:
+                      maxLength: 256
+                      type: string
+                    description: |-
+                      Attributes and their required values. Identifying and non-identifying
+                      attributes are equivalent; if an agent reports the same key in both, the
+                      identifying value is used. Values that are not strings are compared in
+                      their JSON form, as in `status.attributes` of the Agent.
+                      At most 32 keys, values of at most 256 characters.
+                    maxProperties: 32
+                    type: object
+                    x-kubernetes-map-type: atomic
+                    x-kubernetes-validations:
+                    - message: "matchAttributes: an attribute's name must not be empty"
+                      rule: "!('' in self)"
+                  matchExpressions:
+                    description: |-
+                      Requirements for attributes. All of them must be met, together with
+                      `matchAttributes`. At most 32.
+                    items:
+                      description: A requirement for one attribute.
+                      properties:
+                        key:
+                          description: The attribute's name, such as `os.type`, of 1 to 256 characters.
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        operator:
+                          description: |-
+                            How the attribute is compared.
+
+                            Possible values:
+                            - `In`: the attribute has one of the values.
+                            - `NotIn`: the attribute has none of the values, or is absent.
+                            - `Exists`: the attribute is present, with any value.
+                            - `DoesNotExist`: the attribute is absent.
+                          enum:
+                          - In
+                          - NotIn
+                          - Exists
+                          - DoesNotExist
+                          type: string
+                        values:
+                          description: |-
+                            The values for `In` and `NotIn`, at least one. Absent for `Exists` and
+                            `DoesNotExist`. At most 64 values of at most 256 characters.
+                          items:
+                            maxLength: 256
+                            type: string
+                          maxItems: 64
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      required:
+                      - key
+                      - operator
+                      type: object
+                      x-kubernetes-validations:
+                      - message: "values: the operators In and NotIn need at least one value"
+                        rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
+                      - message: "values: must be absent with the operators Exists and DoesNotExist"
+                        rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: atomic
+                type: object
+            required:
+            - selector
+            type: object
+          status:
+            default:
+              observedGeneration: -1
+            description: The observed state of the fleet. Only the operator writes it.
+            properties:
+              agents:
+                description: The number of members by state.
+                properties:
+                  connected:
+                    description: Members that are connected.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  failed:
+                    description: |-
+                      Members that failed to apply the configuration of their revision, or for
+                      which a template failed.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  healthy:
+                    description: Members that are connected and report that they are healthy.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  matched:
+                    description: Agents that belong to the fleet.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  pendingApproval:
+                    description: Members that wait for a user's approval, see `spec.enrollment.approval`.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  unsupported:
+                    description: Members that do not accept remote configuration.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  upToDate:
+                    description: |-
+                      Members that have applied the configuration of their revision, or for
+                      which it contains none.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                required:
+                - connected
+                - failed
+                - healthy
+                - matched
+                - unsupported
+                - upToDate
+                type: object
+              conditions:
+                description: |-
+                  `Ready` is always present; `Reconciling` and `Stalled` only while they
+                  are True.
+                items:
+                  properties:
+                    lastTransitionTime:
+                      description: When `status` last changed.
+                      format: date-time
+                      type: string
+                    message:
+                      description: Explains the reason for this object and what to do.
+                      maxLength: 32768
+                      type: string
+                    observedGeneration:
+                      description: The `metadata.generation` that the condition describes.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    reason:
+                      description: The reason in one word. The reference lists all reasons and what to do.
+                      maxLength: 128
+                      minLength: 1
+                      type: string
+                    status:
+                      description: "The status of the condition: `True`, `False` or `Unknown`."
+                      enum:
+                      - "True"
+                      - "False"
+                      - Unknown
+                      type: string
+                    type:
+                      description: The type of the condition, such as `Ready`.
+                      maxLength: 64
+                      minLength: 1
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - message
+                  - reason
+                  - status
+                  - type
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
+              currentRevision:
+                description: |-
+                  The revision that all members share: the first 10 hex digits of its
+                  hash. Absent until there is one.
+                maxLength: 10
+                type: string
+              failures:
+                description: |-
+                  Examples of members that failed, at most 20. `agents.failed` counts all
+                  of them.
+                items:
+                  description: A member that failed.
+                  properties:
+                    agent:
+                      description: The name of the Agent.
+                      maxLength: 253
+                      type: string
+                    host:
+                      description: The `host.name` that the agent reports, if any.
+                      maxLength: 1024
+                      type: string
+                    message:
+                      description: |-
+                        The error that the agent reported. If it has more than 500 bytes, the
+                        middle is omitted.
+                      maxLength: 4096
+                      type: string
+                    reason:
+                      description: The reason of the agent's condition `ConfigApplied`.
+                      maxLength: 128
+                      type: string
+                  required:
+                  - agent
+                  - message
+                  - reason
+                  type: object
+                maxItems: 20
+                type: array
+                x-kubernetes-list-type: atomic
+              observedGeneration:
+                default: -1
+                description: |-
+                  The `metadata.generation` that this status describes, or -1 if the
+                  operator has not seen the object yet.
+                format: int64
+                minimum: -1
+                type: integer
+              revisions:
+                description: The revisions that are kept, newest first.
+                items:
+                  description: A revision that is kept.
+                  properties:
+                    createdAt:
+                      description: When the revision was created.
+                      format: date-time
+                      type: string
+                    hash:
+                      description: The complete hash, 64 hex digits. Other fields show only the first 10.
+                      maxLength: 64
+                      type: string
+                    outcome:
+                      description: |-
+                        The result of the revision.
+
+                        Possible values:
+                        - `Completed`: it was offered to all members.
+                      enum:
+                      - Completed
+                      type: string
+                  required:
+                  - createdAt
+                  - hash
+                  - outcome
+                  type: object
+                maxItems: 102
+                type: array
+                x-kubernetes-list-type: atomic
+              rollout:
+                description: The progress of the update to `updateRevision`.
+                properties:
+                  epoch:
+                    description: |-
+                      Grows with every decision about the members' revisions, so that an older
+                      decision never replaces a newer one.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  phase:
+                    description: |-
+                      The state of the rollout.
+
+                      Possible values:
+                      - `Progressing`: members are offered the update revision, and some
+                        connected members have neither applied nor rejected it. This lasts for
+                        10 minutes at most.
+                      - `Completed`: the members have answered. The state stays the same until
+                        there is a new revision, even if agents join or return.
+                    enum:
+                    - Progressing
+                    - Completed
+                    type: string
+                  startedAt:
+                    description: When the update revision was first offered to members.
+                    format: date-time
+                    type: string
+                  threshold:
+                    description: |-
+                      Which members are offered the update revision: `All`, or those whose
+                      bucket is below this hexadecimal number. The bucket is a hash of the
+                      agent and the revision.
+                    maxLength: 18
+                    type: string
+                required:
+                - epoch
+                - phase
+                - threshold
+                type: object
+              updateRevision:
+                description: |-
+                  The revision to which members are updated: the first 10 hex digits of
+                  its hash. If no update is in progress, it equals `currentRevision`.
+                maxLength: 10
+                type: string
+              warnings:
+                description: |-
+                  Possible mistakes in the offered revision, at most 8: a pipeline uses a
+                  component that no file of the fleet defines. Members still get the
+                  revision, because a local file of the agent may define the component.
+                items:
+                  maxLength: 2048
+                  type: string
+                maxItems: 8
+                type: array
+                x-kubernetes-list-type: atomic
+            type: object
+        required:
+        - spec
+        title: AgentFleet
+        type: object
+        x-kubernetes-validations:
+        - message: "metadata.name: must have at most 63 characters, because it becomes a label value"
+          rule: size(self.metadata.name) <= 63
+    served: true
+    storage: true
+    subresources:
+      status: {}

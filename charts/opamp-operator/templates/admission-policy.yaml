@@ -1,0 +1,77 @@
+{{- if .Values.admissionPolicy.enabled }}
+{{- $name := .Values.fullnameOverride }}
+# Only users with the verb `approve` on agents.opamp.dev can approve, deny and revoke
+# agents. The right to write Agents is not enough. The operator does not have this verb.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $name }}-agent-access
+  labels: {{- include "opamp-operator.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+    - apiGroups: [opamp.dev]
+      apiVersions: ["*"]
+      operations: [CREATE, UPDATE, DELETE]
+      resources: [agents]
+  # Allows the deletion of a namespace that contains a denied agent.
+  matchConditions:
+  - name: not-namespace-deletion
+    expression: "request.operation != 'DELETE' || request.userInfo.username != 'system:serviceaccount:kube-system:namespace-controller'"
+  variables:
+  - name: now
+    expression: "object == null ? '' : object.?spec.?access.orValue('')"
+  - name: was
+    expression: "oldObject == null ? '' : oldObject.?spec.?access.orValue('')"
+  validations:
+  # Includes DELETE, because the operator would create a deleted Agent again without `spec.access`.
+  - expression: >-
+      (request.operation == 'DELETE' ? !(variables.was in ['Denied', 'Revoked']) : variables.now == variables.was) ||
+      authorizer.group('opamp.dev').resource('agents').namespace(request.namespace).name(request.name).check('approve').allowed()
+    reason: Forbidden
+    messageExpression: >-
+      'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access, or delete an agent that is denied or revoked; '
+      + request.userInfo.username + ' is not one. See: kubectl auth can-i approve agents.opamp.dev -n ' + request.namespace
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $name }}-agent-access
+  labels: {{- include "opamp-operator.labels" . | nindent 4 }}
+spec:
+  policyName: {{ $name }}-agent-access
+  validationActions: [Deny]
+---
+# The operator can create Secrets. Without this policy, it could create a Secret that
+# Kubernetes fills with the token of any ServiceAccount, even one that can approve agents.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $name }}-secrets
+  labels: {{- include "opamp-operator.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+    - apiGroups: [""]
+      apiVersions: [v1]
+      operations: [CREATE, UPDATE]
+      resources: [secrets]
+  matchConditions:
+  - name: is-the-operator
+    expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:{{ include "opamp-operator.serviceAccount" . }}'
+  validations:
+  - expression: "object.?type.orValue('') != 'kubernetes.io/service-account-token'"
+    reason: Forbidden
+    message: the operator must not create or change Secrets with tokens of ServiceAccounts
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $name }}-secrets
+  labels: {{- include "opamp-operator.labels" . | nindent 4 }}
+spec:
+  policyName: {{ $name }}-secrets
+  validationActions: [Deny]
+{{- end }}
