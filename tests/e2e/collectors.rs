@@ -1,4 +1,4 @@
-//! A real collector under the OpAMP supervisor, set up with what the README says.
+//! A real collector under the OpAMP supervisor, set up with what the docs say.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A collector with the OpAMP supervisor, configured as in the README.
+//! A collector with the OpAMP supervisor, configured as in the docs.
 
 use std::{
     fs,
@@ -63,7 +63,7 @@ struct State {
 }
 
 impl Supervisor {
-    /// Starts it with the README's `supervisor.yaml`, except for the operator's address. It merges `local_file` with the
+    /// Starts it with the documented `supervisor.yaml`, except for the operator's address. It merges `local_file` with the
     /// files from the operator.
     pub async fn start(folder: &Path, operator: SocketAddr, local_file: Option<&str>) -> Self {
         let place = PLACE.lock().await;
@@ -123,9 +123,9 @@ impl Drop for Supervisor {
     }
 }
 
-/// The `supervisor.yaml` that the README shows.
+/// The `supervisor.yaml` that the docs show.
 fn readme_configuration() -> String {
-    let blocks = include_str!("../../README.md").split("```yaml\n").skip(1);
+    let blocks = include_str!("../../docs/tasks/run-on-your-machine.md").split("```yaml\n").skip(1);
     let mut blocks = blocks.filter_map(|block| block.split("```").next());
-    blocks.find(|block| block.starts_with("server:")).expect("the README shows a supervisor.yaml").to_owned()
+    blocks.find(|block| block.starts_with("server:")).expect("the docs show a supervisor.yaml").to_owned()
 }
