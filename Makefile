@@ -5,8 +5,10 @@ SHELL := bash
 .DEFAULT_GOAL := help
 MAKEFLAGS += --no-print-directory
 
-# The operator for the end-to-end tests and the demo.
-E2E_OPERATOR := $(or $(CARGO_TARGET_DIR),target)/release/opamp-operator
+CARGO ?= cargo
+RELEASE := $(or $(CARGO_TARGET_DIR),target)/release
+# The one binary of the image, the end-to-end tests and the demo.
+OPERATOR := $(CURDIR)/dist/opamp-operator
 
 .PHONY: help
 help: ## List the targets
@@ -20,6 +22,18 @@ tools: ## List missing tools, and how to install them
 build: ## Build the operator without optimisation
 	cargo build --locked
 
+# Only the last step gets the flag. RUSTFLAGS would build all dependencies a second time.
+.PHONY: dist
+dist: ## Build the static release binary dist/opamp-operator (OPAMP_OPERATOR_BIN=file: use this one)
+ifndef OPAMP_OPERATOR_BIN
+	$(CARGO) rustc --release --locked --bin opamp-operator -- -C target-feature=+crt-static
+endif
+	install -D '$(or $(OPAMP_OPERATOR_BIN),$(RELEASE)/opamp-operator)' '$(OPERATOR)'
+
+.PHONY: image
+image: dist ## Build the image dist/image.tar with buildah; check its size, and that a second build is identical
+	tests/delivery/images.sh operator
+
 .PHONY: demo
 demo: ## Run the operator with twenty agents on a local control plane (ONCE=1: exit at the end; CLUSTER=<context>: use this cluster)
 	@tests/tools.sh demo
@@ -27,12 +41,12 @@ demo: ## Run the operator with twenty agents on a local control plane (ONCE=1: e
 
 # The fastest checks run first.
 .PHONY: test
-test: tools fmt clippy generated unit doc agents integration e2e ## Run all checks: format, lints, generated files, all tests
+test: tools fmt clippy generated unit doc agents chart integration pods e2e ## Run all checks: format, lints, generated files, all tests
 
 .PHONY: fmt
 fmt: ## Check the format
 	cargo fmt --all --check
-	@unformatted=$$(gofmt -l tests/e2e/agents tests/e2e/collector tests/controlplane/certmanager); \
+	@unformatted=$$(gofmt -l tests/e2e/agents tests/e2e/collector tests/controlplane/certmanager tests/delivery); \
 	  [ -z "$$unformatted" ] || { echo "not formatted by gofmt: $$unformatted" >&2; exit 1; }
 
 .PHONY: clippy
@@ -40,12 +54,14 @@ clippy: ## Run the linter
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 
 .PHONY: generated
-generated: ## Check that crds/ and the reference match the code
-	cargo test --locked --lib api::tests::generated
+generated: ## Check that the generated files are up to date
+	cargo test --locked --lib tests::generated
+	config/generate.sh --check
 
 .PHONY: generate
-generate: ## Generate crds/ and the reference
-	UPDATE_GENERATED=1 cargo test --locked --lib api::tests::generated
+generate: ## Generate crds/, the reference, the flags in the chart, and the manifests in config/
+	UPDATE_GENERATED=1 cargo test --locked --lib tests::generated
+	config/generate.sh
 
 # The same cases in every run, so that everyone can reproduce a failure. `make unit PROPTEST_RNG_SEED=$$RANDOM` tests other cases.
 export PROPTEST_RNG_SEED ?= 20261129
@@ -66,26 +82,30 @@ agents: ## Vet and test the Go agents against opamp-go's own server
 controlplane: ## Build etcd, kube-apiserver and kube-controller-manager if they are missing
 	@tests/controlplane/build.sh
 
+.PHONY: chart
+chart: controlplane ## Test the chart, the alerts, the dashboard, the GitOps files and the release workflow
+	actionlint .github/workflows/*.yaml
+	cd tests/delivery && go vet ./... && go test -count 1 -skip TestLifeCycle ./...
+
+.PHONY: pods
+pods: image ## Test install, upgrade, rollback and uninstall in real pods; needs root (KIND=name: use this empty kind cluster)
+	KIND='$(KIND)' tests/delivery/pods.sh
+
 .PHONY: integration
 integration: controlplane ## Run tests with a real API server (OPAMP_TEST_KUBECONFIG=file: use this cluster)
 	cargo test --locked --test integration
 
 .PHONY: e2e
-e2e: controlplane $(E2E_OPERATOR) ## Run end-to-end tests with real agents, about 15 minutes (TEST=name: only these tests)
+e2e: controlplane dist ## Run end-to-end tests with real agents, about 15 minutes (TEST=name: only these tests)
 	tests/controlplane/certmanager.sh > /dev/null
 	clients=$$(tests/e2e/clients.sh) && eval "$$clients" && \
-	  OPAMP_OPERATOR_BIN='$(abspath $(E2E_OPERATOR))' cargo test --locked --test e2e -- --nocapture --test-threads 200 $(TEST)
+	  OPAMP_OPERATOR_BIN='$(OPERATOR)' cargo test --locked --test e2e -- --nocapture --test-threads 8 $(TEST)
 
 .PHONY: bench
-bench: controlplane $(E2E_OPERATOR) ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, seven minutes)
+bench: controlplane dist ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, five minutes)
 	cargo build --locked --release -p opamp-bench
-	OPAMP_OPERATOR_BIN='$(abspath $(E2E_OPERATOR))' BENCH_BIN='$(dir $(abspath $(E2E_OPERATOR)))' tests/bench/run.sh
-	$(MAKE) --no-print-directory e2e TEST=memory::websocket_agent
-
-# Always runs, because cargo decides whether a build is necessary.
-.PHONY: $(E2E_OPERATOR)
-$(E2E_OPERATOR):
-	cargo build --locked --release --bin opamp-operator
+	OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(RELEASE))/' tests/bench/run.sh
+	$(MAKE) e2e TEST=memory::websocket_agent
 
 .PHONY: deny
 deny: ## Check licences, sources and advisories of dependencies (needs cargo-deny)

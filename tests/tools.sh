@@ -13,8 +13,6 @@ need() { # command, how to get it
   command -v "$1" > /dev/null || lacks "$1" "$2"
 }
 
-need cargo "install rustup from https://rustup.rs; rust-toolchain.toml then picks the version"
-need cc "apt-get install build-essential (Debian, Ubuntu), dnf install gcc (Fedora), xcode-select --install (macOS)"
 need openssl "apt-get install openssl"
 for tool in flock setsid; do need "$tool" "apt-get install util-linux"; done
 # Go builds the control plane and the agents; what go.mod asks for is the least version.
@@ -24,6 +22,20 @@ elif ! printf '%s\n' go1.26 "$(go env GOVERSION)" | sort -V -C; then
   lacks go "1.26 or later from https://go.dev/dl (this is $(go env GOVERSION))"
 fi
 if [ "${1:-}" != demo ]; then
+  need cargo "install rustup from https://rustup.rs; rust-toolchain.toml then picks the version"
+  need cc "apt-get install build-essential (Debian, Ubuntu), dnf install gcc (Fedora), xcode-select --install (macOS)"
+  [[ $(helm version --short 2> /dev/null) == v4* ]] || lacks helm "version 4 from https://helm.sh, or go install helm.sh/helm/v4/cmd/helm@v4.2.0"
+  need actionlint "go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12"
+  need promtool "apt-get install prometheus (Debian 12), apt-get install promtool (later versions)"
+  need buildah "apt-get install buildah"
+  if [ -n "${KIND:-}" ]; then
+    need kind "https://kind.sigs.k8s.io"
+  else
+    PATH=$PATH:/usr/sbin
+    for tool in containerd runc iptables ip:iproute2 dnsmasq:dnsmasq-base busybox:busybox-static /usr/lib/cni/bridge:containernetworking-plugins; do
+      need "${tool%:*}" "apt-get install ${tool#*:}, or use a kind cluster with KIND=name"
+    done
+  fi
   if ! command -v python3 > /dev/null; then
     lacks python3 "apt-get install python3 python3-venv"
   elif ! python3 -c 'import ensurepip, venv, sys; sys.exit(sys.version_info < (3, 10))' 2> /dev/null; then

@@ -1,0 +1,202 @@
+package delivery
+
+import (
+	"os"
+	"strings"
+	"testing"
+)
+
+const (
+	agentCount   = 300
+	collector    = "kubectl -n telemetry get agents -l opamp.dev/fleet=edge -o jsonpath="
+	collectorLog = "kubectl -n telemetry logs daemonset/collector"
+	operatorLog  = "kubectl -n opamp-system logs -l app.kubernetes.io/name=opamp-operator --tail=-1"
+)
+
+// Each step continues with the cluster of the previous one. The cluster has one node, and so one collector.
+func TestLifeCycle(t *testing.T) {
+	if os.Getenv("OPAMP_TEST_PODS") == "" {
+		t.Fatal("this test changes the cluster in KUBECONFIG; run it with: make pods")
+	}
+	step := func(name string, test func(*testing.T)) {
+		if !t.Run(name, test) {
+			state, _ := try("set +e; kubectl get pods,fleets -A -o wide; kubectl events -A --types=Warning | tail -n 20; " +
+				collector + "'{.items[*].status}'; " + operatorLog + " --tail=30; " + collectorLog + " --tail=10 | cut -c-400")
+			t.Fatal(state)
+		}
+	}
+	step("the commands of the README configure a collector", quickStart)
+	step("all pods meet restricted Pod Security", enforcePodSecurity)
+	step("helm test passes", helmTest)
+	step("a token for another audience is refused", wrongAudience)
+	step("other namespaces are not managed", otherNamespaces)
+	step("the collector gets a certificate", collectorIsServed)
+	step("the commands of the docs change, break and repair its configuration", changeBreakUndo)
+	step("helm --wait refuses broken edits", helmRefusesBrokenEdits)
+	step("alerts and dashboard match /metrics", queriesMatchTheMetrics)
+
+	identity := collector + "'{.items[*].metadata.uid}'; kubectl -n telemetry get pods -l app.kubernetes.io/name=collector" +
+		" -o jsonpath='{..containerStatuses[0].containerID}'; kubectl -n opamp-system get configmap opamp-ca -o jsonpath='{.data}'"
+	before := run(t, identity)
+	step("300 agents reconnect once during an upgrade", upgrade)
+	step("the collector survives a rollback", rollback)
+	step("the collector survives uninstall and install", reinstall)
+	step("the Agent, its container and the CA are the same", func(t *testing.T) { prints(t, identity, before) })
+}
+
+// commands returns the lines of all `sh` blocks in a section of a page.
+func commands(t *testing.T, page, title string) (lines []string) {
+	_, section, _ := strings.Cut(read(t, page), "\n## "+title+"\n")
+	section, _, _ = strings.Cut(section, "\n## ")
+	for _, block := range captures("(?s)```sh\n(.*?)\n```", section) {
+		lines = append(lines, strings.Split(block, "\n")...)
+	}
+	if len(lines) == 0 {
+		t.Fatalf("%s has no commands under %q", page, title)
+	}
+	return lines
+}
+
+func follow(t *testing.T, page, title string) {
+	for _, command := range commands(t, page, title) {
+		// pods.sh has built the same Dockerfile, and has loaded the image under the same name.
+		if strings.HasPrefix(command, "docker build ") || strings.HasPrefix(command, "kind load ") {
+			continue
+		}
+		t.Logf("$ %s\n%s", command, run(t, command))
+		if strings.HasPrefix(command, "helm install ") {
+			copyCA(t)
+		}
+	}
+}
+
+// copyCA is necessary while the operator publishes its CA only in its own namespace.
+func copyCA(t *testing.T) {
+	run(t, `kubectl -n opamp-system get configmap opamp-ca -o jsonpath='{.data.ca\.crt}' |
+		kubectl -n telemetry create configmap opamp-ca --from-file=ca.crt=/dev/stdin`)
+}
+
+func quickStart(t *testing.T) {
+	follow(t, "README.md", "Quick start")
+	waitFor(t, operatorLog, `outcome="granted" method="ServiceAccount"`)
+	waitFor(t, collector+`'{..conditions[?(@.type=="ConfigApplied")].status}'`, "^True$")
+	waitFor(t, collectorLog, "data points")
+	follow(t, "docs/quickstart.md", "Look at the result")
+}
+
+// The API server warns about existing pods that violate the level, and refuses later ones.
+func enforcePodSecurity(t *testing.T) {
+	run(t, "kubectl label --warnings-as-errors namespaces opamp-system telemetry pod-security.kubernetes.io/enforce=restricted")
+}
+
+func helmTest(t *testing.T) {
+	follow(t, "docs/install.md", "Check the installation")
+	probe := "kubectl -n opamp-system exec deployment/opamp-operator -- /opamp-operator probe https://127.0.0.1:"
+	run(t, probe+"4320/v1/opamp")
+	fails(t, probe+"4320/elsewhere", "answers 404")
+	fails(t, probe+"4321/v1/opamp", "no answer")
+	fails(t, probe+"4320/v1/opamp --ca-file /var/run/secrets/kubernetes.io/serviceaccount/ca.crt", "UnknownIssuer")
+}
+
+func wrongAudience(t *testing.T) {
+	run(t, "kubectl create -f "+testdata+"wrong-audience.yaml")
+	waitFor(t, operatorLog, `outcome="refused".*reason="WrongAudience"`)
+	run(t, "kubectl delete -f "+testdata+"wrong-audience.yaml")
+	prints(t, "kubectl get agents -A -o name | wc -l", "1")
+}
+
+func otherNamespaces(t *testing.T) {
+	run(t, "kubectl create -f "+testdata+"fleets.yaml")
+	run(t, "kubectl -n telemetry wait fleet/load --for=condition=Ready")
+	prints(t, "kubectl -n default get fleet elsewhere -o jsonpath='{.status.conditions}'", "")
+	secretsAreLimited(t)
+}
+
+func secretsAreLimited(t *testing.T) {
+	list := "kubectl get secrets --as=system:serviceaccount:opamp-system:opamp-operator -n "
+	run(t, list+"telemetry")
+	fails(t, list+"default", "Forbidden")
+}
+
+// replicas returns the names of the operator's pods that are not terminating.
+func replicas(t *testing.T) []string {
+	return strings.Fields(run(t, "kubectl -n opamp-system get pods -l app.kubernetes.io/name=opamp-operator -o go-template="+
+		"'{{range .items}}{{if not .metadata.deletionTimestamp}}{{.metadata.name}} {{end}}{{end}}'"))
+}
+
+// The condition Connected proves nothing here, because it stays True while no operator runs.
+func collectorIsServed(t *testing.T) {
+	waitFor(t, collector+"'{..connection.replica} {..connection.identity}'",
+		"^("+strings.Join(replicas(t), "|")+") certificate:telemetry/edge/")
+}
+
+func changeBreakUndo(t *testing.T) {
+	const page = "docs/tasks/change-break-undo.md"
+	follow(t, page, "Change it")
+	waitFor(t, collectorLog, "system.memory.usage")
+	follow(t, page, "Break it")
+	follow(t, page, "Undo it")
+}
+
+// A user's chart takes over the RemoteConfig of the quick start.
+func helmRefusesBrokenEdits(t *testing.T) {
+	t.Setenv("FOLDER", t.TempDir())
+	run(t, "mkdir $FOLDER/templates; echo '{apiVersion: v2, name: base, version: 1.0.0}' > $FOLDER/Chart.yaml")
+	edit := func(line string) string {
+		return "sed '/^---/Q; s/verbosity: basic/" + line + "/' config/quickstart.yaml > $FOLDER/templates/base.yaml\n" +
+			"helm upgrade --install base $FOLDER -n telemetry --take-ownership --force-conflicts --wait"
+	}
+	reason := `kubectl -n telemetry get remoteconfig base -o jsonpath='{..conditions[?(@.type=="Stalled")].reason}'`
+	run(t, edit("verbosity: basic"))
+	fails(t, edit("verbosity: [")+" --timeout 5s", "not ready")
+	waitFor(t, reason, "InvalidYaml")
+	fails(t, edit("unknown_key: basic")+" --timeout 10s", "not ready")
+	waitFor(t, reason, "AgentsFailed")
+	run(t, edit("verbosity: basic")+" --timeout 1m")
+}
+
+func upgrade(t *testing.T) {
+	const log = "kubectl -n telemetry logs agents"
+	run(t, "kubectl create -f "+testdata+"agents.yaml")
+	waitFor(t, "kubectl -n telemetry get fleet load -o jsonpath='{.status.agents.connected}'", "^300$")
+	previous := strings.Join(replicas(t), " ")
+
+	run(t, "helm upgrade opamp-operator "+chart+" -n opamp-system --set watchAllNamespaces=true --wait")
+	waitFor(t, "kubectl -n opamp-system get pods --ignore-not-found "+previous, "^$")
+	waitFor(t, "kubectl -n telemetry get agents -l opamp.dev/fleet=load -o custom-columns=:.status.connection.replica"+
+		" | grep -cE '"+strings.Join(replicas(t), "|")+"'", "^300$")
+
+	t.Log("connections per second:\n", run(t, log+` | grep '"connected"' | grep -o 'T..:..:..' | sort | uniq -c`))
+	connections := make([]int, agentCount)
+	for line := range strings.Lines(run(t, log)) {
+		switch entry := parse[map[string]any](t, line); entry["event"] {
+		case "connected":
+			connections[int(entry["agent"].(float64))]++
+		case "connect-failed", "error-response":
+			t.Fatal(line)
+		}
+	}
+	for agent, count := range connections {
+		if count != 2 {
+			t.Fatalf("agent %d connected %d times, expected once before and once after the upgrade", agent, count)
+		}
+	}
+	collectorIsServed(t)
+	run(t, "kubectl -n default wait fleet/elsewhere --for=condition=Ready")
+	run(t, "kubectl delete --wait=false -f "+testdata+"agents.yaml")
+}
+
+func rollback(t *testing.T) {
+	follow(t, "docs/upgrade.md", "Roll back")
+	collectorIsServed(t)
+	secretsAreLimited(t)
+}
+
+func reinstall(t *testing.T) {
+	follow(t, "docs/install.md", "Uninstall")
+	waitFor(t, "kubectl -n opamp-system get pods -o name", "^$")
+	run(t, "kubectl get -f config/quickstart.yaml")
+	run(t, commands(t, "docs/install.md", "Install with Helm")[0])
+	collectorIsServed(t)
+	follow(t, "docs/tasks/change-break-undo.md", "Change it")
+}
