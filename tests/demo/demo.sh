@@ -2,7 +2,8 @@
 # Shows what the operator does, step by step, and checks that each step shows what it should.
 #   ONCE=1             exit after the last step: 0 if every step did, else 1; otherwise it runs on until Ctrl-C
 #   CLUSTER=context    use the cluster of this kubeconfig context instead of a local control plane
-#   OPAMP_OPERATOR_BIN the operator to show, instead of one that is built here
+#   OPAMP_OPERATOR_BIN the operator to show, instead of one that is downloaded or built here
+#   OPAMP_RELEASE_URL  where to download it; the default is the GitHub release of the tag that is checked out
 # It leaves nothing behind: processes, files and, in a cluster of yours, objects are removed at the end.
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -89,11 +90,25 @@ trap finish EXIT
 all_shown=''
 trap 'exit $([ -n "$all_shown" ] && echo 0 || echo 130)' INT TERM
 
+# Uses the first of: KUBEBUILDER_ASSETS, the cache of the tests, a download, a build from source.
+provide_control_plane() {
+  # shellcheck source=tests/controlplane/binaries.sh
+  . tests/controlplane/binaries.sh
+  if { binary etcd && binary kube-apiserver && binary kubectl; } > /dev/null 2>&1; then return; fi
+  local assets
+  echo "   Downloading them with setup-envtest …"
+  if assets=$(go run sigs.k8s.io/controller-runtime/tools/setup-envtest@v0.25.3 use 1.36.x -p path); then
+    export KUBEBUILDER_ASSETS=$assets
+  else
+    tests/controlplane/build.sh etcd kube-apiserver kubectl
+  fi
+}
+
 own_control_plane() {
-  step "Start a local control plane" "etcd, kube-apiserver and kube-controller-manager, as processes of yours on loopback ports."
-  tests/controlplane/build.sh
+  step "Start a local control plane" "etcd and kube-apiserver, as processes of yours on loopback ports."
+  provide_control_plane
   local exports
-  exports=$(tests/controlplane/up.sh)
+  exports=$(CP_KCM=0 tests/controlplane/up.sh)
   eval "$exports"
   plane=$CP_DIR
   good "an API server at $CP_SERVER"
@@ -117,12 +132,32 @@ cluster_of_the_user() {
   good "nothing of the operator's is there yet"
 }
 
+# Fails unless this is an unchanged checkout of a tag from GitHub.
+release_url() {
+  local tag
+  tag=$(git describe --tags --exact-match 2> /dev/null) && git diff --quiet HEAD &&
+    [[ $(git remote get-url origin) =~ github\.com[:/](.*) ]] &&
+    echo "https://github.com/${BASH_REMATCH[1]%.git}/releases/download/$tag"
+}
+
+download_operator() { # sets $operator
+  local url name
+  url=${OPAMP_RELEASE_URL:-$(release_url)} || return 1
+  name=opamp-operator-linux-$(go env GOHOSTARCH)
+  (cd "$work" && curl -fsSL --connect-timeout 5 -O "$url/$name" -O "$url/SHA256SUMS" &&
+    grep " $name\$" SHA256SUMS | sha256sum --check --quiet) || return 1
+  operator=$work/$name
+  chmod +x "$operator"
+}
+
 build() {
-  step "Build the operator and the agents" "The first time this takes some minutes."
+  step "Get the operator and the agents"
   operator=${OPAMP_OPERATOR_BIN:-}
-  if [ -z "$operator" ]; then
-    cargo build --locked --quiet --bin opamp-operator
-    operator=${CARGO_TARGET_DIR:-target}/debug/opamp-operator
+  if [ -z "$operator" ] && ! download_operator; then
+    echo "   No release binary is available for this checkout. The first build takes some minutes."
+    command -v cargo > /dev/null || fail "cargo is missing: install rustup from https://rustup.rs, and a C compiler"
+    make --silent dist
+    operator=dist/opamp-operator
   fi
   local exports
   exports=$(tests/e2e/clients.sh agents)
