@@ -55,12 +55,12 @@ clippy: ## Run the linter
 
 .PHONY: generated
 generated: ## Check that the generated files are up to date
-	cargo test --locked --lib tests::generated
+	cargo test --locked --workspace --lib tests::generated
 	config/generate.sh --check
 
 .PHONY: generate
 generate: ## Generate crds/, the reference, the flags in the chart, and the manifests in config/
-	UPDATE_GENERATED=1 cargo test --locked --lib tests::generated
+	UPDATE_GENERATED=1 cargo test --locked --workspace --lib tests::generated
 	config/generate.sh
 
 # The same cases in every run, so that everyone can reproduce a failure. `make unit PROPTEST_RNG_SEED=$$RANDOM` tests other cases.
@@ -93,16 +93,16 @@ pods: image ## Test install, upgrade, rollback and uninstall in real pods; needs
 
 .PHONY: integration
 integration: controlplane ## Run tests with a real API server (OPAMP_TEST_KUBECONFIG=file: use this cluster)
-	cargo test --locked --test integration
+	cargo test --locked --workspace --test integration
 
 .PHONY: e2e
 e2e: controlplane dist ## Run end-to-end tests with real agents, about 15 minutes (TEST=name: only these tests)
 	tests/controlplane/certmanager.sh > /dev/null
 	clients=$$(tests/e2e/clients.sh) && eval "$$clients" && \
-	  OPAMP_OPERATOR_BIN='$(OPERATOR)' cargo test --locked --test e2e -- --nocapture --test-threads 8 $(TEST)
+	  OPAMP_OPERATOR_BIN='$(OPERATOR)' cargo test --locked --workspace --test e2e -- --nocapture --test-threads 200 $(TEST)
 
 .PHONY: bench
-bench: controlplane dist ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, five minutes)
+bench: controlplane dist ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, seven minutes)
 	cargo build --locked --release -p opamp-bench
 	OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(RELEASE))/' tests/bench/run.sh
 	$(MAKE) e2e TEST=memory::websocket_agent

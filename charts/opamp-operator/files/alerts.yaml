@@ -21,7 +21,7 @@ groups:
     annotations:
       summary: A replica gets no updates from the API server.
   - alert: OpampRevisionIsMissing
-    expr: max by (namespace, pod) (opamp_operator_catalog_revisions_missing{job="opamp-operator"}) > 0
+    expr: max by (namespace, pod) (opamp_operator_revisions_missing{job="opamp-operator"}) > 0
     for: 5m
     labels: {severity: warning}
     annotations:

@@ -40,7 +40,7 @@ tests:
       exp_annotations: {summary: "A replica gets no updates from the API server."}
 - interval: 1m
   input_series:
-  - series: opamp_operator_catalog_revisions_missing{job="opamp-operator",namespace="opamp-system",pod="a"}
+  - series: opamp_operator_revisions_missing{job="opamp-operator",namespace="opamp-system",pod="a"}
     values: "0x19 1x20"
   alert_rule_test:
   - {alertname: OpampRevisionIsMissing, eval_time: 24m, exp_alerts: []}

@@ -366,7 +366,7 @@ spec:
                         - "1.2"
                         - "1.3"
                         type: string
-                      systemCas:
+                      systemCAs:
                         description: |-
                           Whether the agent also trusts the CAs of its system.
 
