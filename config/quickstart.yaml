@@ -46,6 +46,10 @@ spec:
   connectionSettings: {name: edge}
   enrollment:
     methods: [ServiceAccount, ClientCertificate]
+  rollout:                    # shorter than the default steps, which take four minutes
+    steps:
+    - {agents: 1, soak: 10s}
+    - {agents: 100%}
   retention: {disconnectedFor: 1h}
 ---
 apiVersion: v1

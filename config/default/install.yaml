@@ -75,9 +75,17 @@ spec:
       jsonPath: .status.conditions[?(@.type=="Ready")].status
       name: Ready
       type: string
-    - description: The revision that all members share.
+    - description: The last revision whose rollout was completed.
       jsonPath: .status.currentRevision
       name: Revision
+      type: string
+    - description: The revision to which members are updated.
+      jsonPath: .status.updateRevision
+      name: Update
+      type: string
+    - description: The step of the rollout, and the number of steps.
+      jsonPath: .status.rollout.step
+      name: Step
       type: string
     - description: Agents that belong to the fleet.
       jsonPath: .status.agents.matched
@@ -99,11 +107,6 @@ spec:
       jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
-    - description: The revision to which members are updated.
-      jsonPath: .status.updateRevision
-      name: Update
-      priority: 1
-      type: string
     - description: Why the fleet is ready or not.
       jsonPath: .status.conditions[?(@.type=="Ready")].reason
       name: Reason
@@ -555,15 +558,205 @@ spec:
                       rule: '!self.matches(''^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$'')
                         || duration(self) >= duration(''10s'')'
                 type: object
+              revision:
+                description: |-
+                  Pins the fleet to a revision in `status.revisions`: the first 10 hex
+                  digits of its hash. Members get the revision that was completed before
+                  the current one at once, and others step by step. If the revision is not
+                  kept, the fleet is `Stalled, RevisionNotFound`.
+                  Default: the objects that the fleet names determine the revision.
+                maxLength: 64
+                type: string
+                x-kubernetes-validations:
+                - message: 'revision: must be the first 10 hex digits of a hash in
+                    status.revisions'
+                  rule: self.matches('^[0-9a-f]{10}$')
               revisionHistoryLimit:
                 description: |-
                   The number of previous revisions to keep, in addition to those that
                   members currently get. Each revision is a Secret owned by the fleet.
+                  Revisions that were never completed are deleted first.
                   From 0 to 100. Default: `10`.
                 format: int32
                 maximum: 100
                 minimum: 0
                 type: integer
+              rollout:
+                description: |-
+                  How a new revision reaches the members. By default, one agent gets it
+                  first, then 10%, 50% and all. If agents fail, all return to the current
+                  revision.
+                properties:
+                  failurePolicy:
+                    description: |-
+                      What happens if too many agents fail.
+
+                      Possible values:
+                      - `Rollback`: all agents return to the current revision. The first
+                        revision of a fleet, a promoted one and an undo use `Pause` instead.
+                      - `Pause`: all agents keep the revision that they have.
+
+                      Default: `Rollback`.
+                    enum:
+                    - Rollback
+                    - Pause
+                    type: string
+                  maxFailures:
+                    description: |-
+                      How many agents may fail: a number, or a percentage of the agents whose
+                      offer changes. Each step tolerates its share of them, rounded down. If
+                      more connected members refuse a completed revision, the fleet is
+                      `Stalled, AgentsFailed`. Default: `2%`.
+                    minimum: 0
+                    pattern: ^(100|[1-9]?[0-9])%$
+                    x-kubernetes-int-or-string: true
+                  paused:
+                    description: |-
+                      If true, no further agent gets the update revision, and no new rollout
+                      starts. A rollback, an abort and a return to the current revision still
+                      work. While a change waits, the fleet is `Ready=False, Paused`.
+                      Default: `false`.
+                    type: boolean
+                  progressDeadline:
+                    description: |-
+                      How long an agent may apply the update, be unhealthy or be disconnected
+                      before it counts as failed. The format is hours, minutes and seconds,
+                      such as `1h30m`; at least `10s`. A step fails if it takes longer than
+                      twice the sum of this time and its `soak`. Default: `10m`.
+                    maxLength: 32
+                    minLength: 2
+                    type: string
+                    x-kubernetes-validations:
+                    - message: 'progressDeadline: must be at least 10s, in hours,
+                        minutes and seconds such as 1h30m'
+                      rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
+                        && duration(self) >= duration('10s')
+                  steps:
+                    description: |-
+                      The steps, from 1 to 16. The last one must have `agents: 100%`. A step
+                      begins when the agents of the previous one have succeeded. The operator
+                      skips steps that add no agent. `[{agents: 100%}]` updates all at once.
+                      Default: 1 agent for 30s, 10% for 1m, 50% for 2m, 100% for 30s.
+                    items:
+                      description: One step of a rollout.
+                      properties:
+                        agents:
+                          description: |-
+                            How many agents have the update in this step, including those of earlier
+                            steps: a number, or a percentage, which is rounded up. Both refer to the
+                            connected members whose offer changes.
+                          minimum: 1
+                          pattern: ^(100|[1-9][0-9]?)%$
+                          x-kubernetes-int-or-string: true
+                        selector:
+                          description: |-
+                            Selects the agents of the first step, instead of `agents`. The step
+                            fails if the change concerns none of them. A changed selector applies
+                            from the next attempt.
+                          properties:
+                            matchAttributes:
+                              additionalProperties:
+                                maxLength: 256
+                                type: string
+                              description: |-
+                                Attributes and their required values. Identifying and non-identifying
+                                attributes are equivalent; if an agent reports the same key in both, the
+                                identifying value is used. Values that are not strings are compared in
+                                their JSON form, as in `status.attributes` of the Agent.
+                                At most 32 keys, values of at most 256 characters.
+                              maxProperties: 32
+                              type: object
+                              x-kubernetes-map-type: atomic
+                              x-kubernetes-validations:
+                              - message: 'matchAttributes: an attribute''s name must
+                                  not be empty'
+                                rule: '!('''' in self)'
+                            matchExpressions:
+                              description: |-
+                                Requirements for attributes. All of them must be met, together with
+                                `matchAttributes`. At most 32.
+                              items:
+                                description: A requirement for one attribute.
+                                properties:
+                                  key:
+                                    description: The attribute's name, such as `os.type`,
+                                      of 1 to 256 characters.
+                                    maxLength: 256
+                                    minLength: 1
+                                    type: string
+                                  operator:
+                                    description: |-
+                                      How the attribute is compared.
+
+                                      Possible values:
+                                      - `In`: the attribute has one of the values.
+                                      - `NotIn`: the attribute has none of the values, or is absent.
+                                      - `Exists`: the attribute is present, with any value.
+                                      - `DoesNotExist`: the attribute is absent.
+                                    enum:
+                                    - In
+                                    - NotIn
+                                    - Exists
+                                    - DoesNotExist
+                                    type: string
+                                  values:
+                                    description: |-
+                                      The values for `In` and `NotIn`, at least one. Absent for `Exists` and
+                                      `DoesNotExist`. At most 64 values of at most 256 characters.
+                                    items:
+                                      maxLength: 256
+                                      type: string
+                                    maxItems: 64
+                                    type: array
+                                    x-kubernetes-list-type: atomic
+                                required:
+                                - key
+                                - operator
+                                type: object
+                                x-kubernetes-validations:
+                                - message: 'values: the operators In and NotIn need
+                                    at least one value'
+                                  rule: '!(self.operator in [''In'', ''NotIn'']) ||
+                                    (has(self.values) && size(self.values) > 0)'
+                                - message: 'values: must be absent with the operators
+                                    Exists and DoesNotExist'
+                                  rule: '!(self.operator in [''Exists'', ''DoesNotExist''])
+                                    || !has(self.values) || size(self.values) == 0'
+                              maxItems: 32
+                              type: array
+                              x-kubernetes-list-type: atomic
+                          type: object
+                        soak:
+                          description: |-
+                            How long each agent must run the update, connected and healthy. The
+                            format is hours, minutes and seconds, such as `1h30m`; at least `10s`.
+                            With `Manual`, the fleet is `Ready=False, AwaitingContinue` until a user
+                            continues. Default: an agent succeeds as soon as it runs the update.
+                          maxLength: 32
+                          minLength: 2
+                          type: string
+                          x-kubernetes-validations:
+                          - message: 'soak: must be Manual, or at least 10s in hours,
+                              minutes and seconds such as 1h30m'
+                            rule: self == 'Manual' || (self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
+                              && duration(self) >= duration('10s'))
+                      type: object
+                      x-kubernetes-validations:
+                      - message: 'steps: a step must have either agents or selector'
+                        rule: has(self.agents) != has(self.selector)
+                    maxItems: 16
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: atomic
+                    x-kubernetes-validations:
+                    - message: 'steps: the last step must have agents: 100%'
+                      rule: size(self) == 0 || (has(self[size(self) - 1].agents) &&
+                        self[size(self) - 1].agents == '100%')
+                    - message: 'steps: only the first step may have a selector; use
+                        several fleets for several rings'
+                      rule: 'size(self) == 0 || size(self.filter(step, has(step.selector)))
+                        == (has(self[0].selector) ? 1 : 0)'
+                type: object
               selector:
                 description: |-
                   Selects the agents of the fleet by the attributes that they report. The
@@ -662,8 +855,9 @@ spec:
                     type: integer
                   failed:
                     description: |-
-                      Members that failed to apply the configuration of their revision, or for
-                      which a template failed.
+                      Connected members that refuse what their revision offers, or for which a
+                      template fails. Until a rollout is completed, the number is at least
+                      `rollout.agents.failed`.
                     format: int64
                     minimum: 0
                     type: integer
@@ -680,6 +874,12 @@ spec:
                     type: integer
                   pendingApproval:
                     description: Members that wait for a user's approval, see `spec.enrollment.approval`.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  unhealthy:
+                    description: Members that are connected and report that they are
+                      unhealthy.
                     format: int64
                     minimum: 0
                     type: integer
@@ -756,14 +956,14 @@ spec:
                 x-kubernetes-list-type: map
               currentRevision:
                 description: |-
-                  The revision that all members share: the first 10 hex digits of its
-                  hash. Absent until there is one.
+                  The last revision whose rollout was completed: the first 10 hex digits
+                  of its hash. Absent until there is one.
                 maxLength: 10
                 type: string
               failures:
                 description: |-
                   Examples of members that failed, at most 20. `agents.failed` counts all
-                  of them.
+                  of them. Those that stopped a rollout stay until the next attempt.
                 items:
                   description: A member that failed.
                   properties:
@@ -782,7 +982,9 @@ spec:
                       maxLength: 4096
                       type: string
                     reason:
-                      description: The reason of the agent's condition `ConfigApplied`.
+                      description: |-
+                        The reason of one of the agent's conditions, or `CrashLoop`,
+                        `ConnectionSettingsFailed` or `ProgressDeadlineExceeded`.
                       maxLength: 128
                       type: string
                   required:
@@ -820,21 +1022,89 @@ spec:
                         The result of the revision.
 
                         Possible values:
-                        - `Completed`: it was offered to all members.
+                        - `Progressing`: its rollout has not ended yet.
+                        - `Completed`: it became the current revision.
+                        - `Failed`: too many agents failed.
+                        - `Aborted`: a user aborted its rollout.
+                        - `Superseded`: the content changed during its rollout.
                       enum:
+                      - Progressing
                       - Completed
+                      - Failed
+                      - Aborted
+                      - Superseded
                       type: string
                   required:
                   - createdAt
                   - hash
                   - outcome
                   type: object
-                maxItems: 102
+                maxItems: 103
                 type: array
                 x-kubernetes-list-type: atomic
               rollout:
                 description: The progress of the update to `updateRevision`.
                 properties:
+                  acceptedFailures:
+                    description: |-
+                      The number of failed agents that a user has accepted with `continue` or
+                      `promote`.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  agents:
+                    description: |-
+                      The number of agents by result. The numbers change only while the phase
+                      is `Progressing`.
+                    properties:
+                      concerned:
+                        description: Members whose offer differs between the two revisions.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      failed:
+                        description: Agents on which the update has failed.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      given:
+                        description: |-
+                          Those of them that are offered the update and are evaluated: the sum of
+                          `succeeded`, `pending` and `failed`.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      pending:
+                        description: Agents whose result is not known yet.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      succeeded:
+                        description: Agents that have run the update for the `soak`
+                          of this step.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                    required:
+                    - concerned
+                    - failed
+                    - given
+                    - pending
+                    - succeeded
+                    type: object
+                  atOnce:
+                    description: |-
+                      True after a promotion or an undo: all members get the update at once,
+                      and the operator does not roll it back by itself.
+                    type: boolean
+                  attempt:
+                    description: |-
+                      The `epoch` at the start of this attempt. The commands in the annotation
+                      `opamp.dev/rollout` refer to it. Absent after the content has returned
+                      to the current revision.
+                    format: int64
+                    minimum: 0
+                    type: integer
                   epoch:
                     description: |-
                       Grows with every decision about the members' revisions, so that an older
@@ -847,17 +1117,106 @@ spec:
                       The state of the rollout.
 
                       Possible values:
-                      - `Progressing`: members are offered the update revision, and some
-                        connected members have neither applied nor rejected it. This lasts for
-                        10 minutes at most.
-                      - `Completed`: the members have answered. The state stays the same until
-                        there is a new revision, even if agents join or return.
+                      - `Progressing`: members get the update revision step by step.
+                      - `Halted`: too many agents have failed. All keep what they have.
+                      - `RolledBack`: too many agents have failed, or a user has aborted the
+                        rollout. All are offered the current revision.
+                      - `Completed`: the update has become the current revision. The state
+                        stays the same until the content changes, even if agents fail.
                     enum:
                     - Progressing
                     - Completed
+                    - RolledBack
+                    - Halted
                     type: string
+                  selector:
+                    description: The selector that the first step had when the attempt
+                      started.
+                    properties:
+                      matchAttributes:
+                        additionalProperties:
+                          maxLength: 256
+                          type: string
+                        description: |-
+                          Attributes and their required values. Identifying and non-identifying
+                          attributes are equivalent; if an agent reports the same key in both, the
+                          identifying value is used. Values that are not strings are compared in
+                          their JSON form, as in `status.attributes` of the Agent.
+                          At most 32 keys, values of at most 256 characters.
+                        maxProperties: 32
+                        type: object
+                        x-kubernetes-map-type: atomic
+                        x-kubernetes-validations:
+                        - message: 'matchAttributes: an attribute''s name must not
+                            be empty'
+                          rule: '!('''' in self)'
+                      matchExpressions:
+                        description: |-
+                          Requirements for attributes. All of them must be met, together with
+                          `matchAttributes`. At most 32.
+                        items:
+                          description: A requirement for one attribute.
+                          properties:
+                            key:
+                              description: The attribute's name, such as `os.type`,
+                                of 1 to 256 characters.
+                              maxLength: 256
+                              minLength: 1
+                              type: string
+                            operator:
+                              description: |-
+                                How the attribute is compared.
+
+                                Possible values:
+                                - `In`: the attribute has one of the values.
+                                - `NotIn`: the attribute has none of the values, or is absent.
+                                - `Exists`: the attribute is present, with any value.
+                                - `DoesNotExist`: the attribute is absent.
+                              enum:
+                              - In
+                              - NotIn
+                              - Exists
+                              - DoesNotExist
+                              type: string
+                            values:
+                              description: |-
+                                The values for `In` and `NotIn`, at least one. Absent for `Exists` and
+                                `DoesNotExist`. At most 64 values of at most 256 characters.
+                              items:
+                                maxLength: 256
+                                type: string
+                              maxItems: 64
+                              type: array
+                              x-kubernetes-list-type: atomic
+                          required:
+                          - key
+                          - operator
+                          type: object
+                          x-kubernetes-validations:
+                          - message: 'values: the operators In and NotIn need at least
+                              one value'
+                            rule: '!(self.operator in [''In'', ''NotIn'']) || (has(self.values)
+                              && size(self.values) > 0)'
+                          - message: 'values: must be absent with the operators Exists
+                              and DoesNotExist'
+                            rule: '!(self.operator in [''Exists'', ''DoesNotExist''])
+                              || !has(self.values) || size(self.values) == 0'
+                        maxItems: 32
+                        type: array
+                        x-kubernetes-list-type: atomic
+                    type: object
                   startedAt:
-                    description: When the update revision was first offered to members.
+                    description: When the attempt started.
+                    format: date-time
+                    type: string
+                  step:
+                    description: |-
+                      The step and the number of steps, such as `2/4`. The step is 0 until
+                      the first one begins.
+                    maxLength: 5
+                    type: string
+                  stepStartedAt:
+                    description: When the step began.
                     format: date-time
                     type: string
                   threshold:
@@ -955,6 +1314,11 @@ spec:
       jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
+    - description: The revision that the fleet offers to the agent.
+      jsonPath: .status.revision.hash
+      name: Revision
+      priority: 1
+      type: string
     - description: The user's decision whether the agent is admitted.
       jsonPath: .spec.access
       name: Access
@@ -1504,8 +1868,9 @@ spec:
                   offered.
                 properties:
                   epoch:
-                    description: The `status.rollout.epoch` of the fleet when it assigned
-                      the revision.
+                    description: |-
+                      The `status.rollout.epoch` of the fleet when it assigned the revision.
+                      A new attempt assigns the same revision again.
                     format: int64
                     minimum: 0
                     type: integer
@@ -1518,6 +1883,27 @@ spec:
                     description: The first 10 hex digits of the revision's hash.
                     maxLength: 64
                     type: string
+                  restartedAt:
+                    description: When the operator noticed the last of these restarts.
+                    format: date-time
+                    type: string
+                  restarts:
+                    description: |-
+                      How often `health.startedAt` has changed since the agent applied the
+                      revision. After 10 minutes without a restart, the next one counts as the
+                      first. In a rollout, an agent with two restarts has failed.
+                    format: int32
+                    minimum: 0
+                    type: integer
+                  since:
+                    description: When the fleet assigned the revision.
+                    format: date-time
+                    type: string
+                  wasUnhealthy:
+                    description: |-
+                      True if the agent was unhealthy before it got the revision. The rollout
+                      then ignores its health.
+                    type: boolean
                 required:
                 - epoch
                 - fleetUID

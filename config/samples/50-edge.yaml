@@ -21,6 +21,14 @@ spec:
       - key: os.type
         operator: In
         values: [linux]
+  rollout:                    # the defaults
+    steps:
+    - {agents: 1, soak: 30s}
+    - {agents: 10%, soak: 1m}
+    - {agents: 50%, soak: 2m}
+    - {agents: 100%, soak: 30s}
+    maxFailures: 2%
+    failurePolicy: Rollback
   enrollment:
     methods: [Anonymous]
   effectiveConfig: Hash

@@ -10,7 +10,7 @@ use opamp::{InstanceUid, offers::OfferHash, reports::AgentRecord, session::Sessi
 use crate::{
     agent_status::agent_summary::Acceptance,
     api::{
-        agent::{AgentTransport, AssignedRevision, CertificateStatus, NotStored},
+        agent::{AgentTransport, CertificateStatus, NotStored},
         identity::Identity,
     },
 };
@@ -85,17 +85,49 @@ pub enum FleetOfferView {
     /// The configuration of a revision.
     Offer {
         /// The revision.
-        revision: AssignedRevision,
+        revision: RevisionView,
         /// The hash of the configuration. `None` if the revision has no configuration for this agent.
         remote_config: Option<OfferHash>,
     },
     /// Nothing: a template fails for the agent's attributes. The agent keeps its configuration.
     TemplateFailed {
         /// The revision that contains the template.
-        revision: AssignedRevision,
+        revision: RevisionView,
         /// Where the template fails, and why.
         message: String,
     },
+}
+
+impl FleetOfferView {
+    /// Returns the revision that the fleet has assigned to the agent.
+    #[must_use]
+    pub fn revision(&self) -> Option<&RevisionView> {
+        match self {
+            Self::NoRevision => None,
+            Self::Offer { revision, .. } | Self::TemplateFailed { revision, .. } => Some(revision),
+        }
+    }
+}
+
+/// The revision that a fleet assigns to an agent.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct RevisionView {
+    /// The first 10 hex digits of the revision's hash.
+    pub hash: String,
+    /// The `metadata.uid` of the fleet.
+    pub fleet_uid: String,
+    /// The fleet's epoch.
+    pub epoch: i64,
+    /// The attempt that rolls the revision out, or 0 if it is not the fleet's update revision.
+    pub attempt: i64,
+}
+
+impl RevisionView {
+    /// Returns whether a status that has the same revision with this epoch is still correct.
+    #[must_use]
+    pub fn is_shown_by(&self, epoch: i64) -> bool {
+        (self.attempt..=self.epoch).contains(&epoch)
+    }
 }
 
 /// The connection settings that a fleet offers to an agent.
@@ -237,8 +269,8 @@ pub(super) mod tests {
         CertificateStatus { serial: serial.into(), not_after, secret_ref: None, in_use_since: Some(Time(since)) }
     }
 
-    pub(in crate::agent_status) fn revision() -> AssignedRevision {
-        AssignedRevision { hash: "3f9a1c2b07".into(), fleet_uid: "fleet-uid".into(), epoch: 12 }
+    pub(in crate::agent_status) fn revision() -> RevisionView {
+        RevisionView { hash: "3f9a1c2b07".into(), fleet_uid: "fleet-uid".into(), epoch: 12, attempt: 0 }
     }
 
     /// Returns a connected collector of fleet `edge` that has reported only its description and capabilities.

@@ -8,7 +8,6 @@ use std::{
     ops::ControlFlow::{self, Break, Continue},
 };
 
-use jiff::Timestamp;
 use kube::{
     Api,
     api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions},
@@ -185,7 +184,7 @@ impl AgentWrite<'_> {
         let (api, name) = (self.api(&view.namespace), self.uid.to_string());
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
         let (epoch, generation) = (self.object.epoch_for(view.claim_number), self.object.generation);
-        let context = RenderContext { owner: &self.context.writer.owner, epoch, generation, now: Timestamp::now() };
+        let context = RenderContext { owner: &self.context.writer.owner, epoch, generation, now: now().wall };
         let (current, wanted) = (self.object.status(), json!(render(view, &self.object.previous(), context)));
         if let Some(status) = difference(&current, &wanted) {
             if self.scope == WriteScope::SkipTextOnly && changes_only_texts(&status, &current, &wanted) {

@@ -7,7 +7,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{agent_fleet::unobserved_generation, condition};
+use super::{agent_fleet::unobserved_generation, condition, rollout::AssignedRevision};
 
 /// The finalizer that keeps a revoked Agent until the published revocation list contains its certificates.
 pub const REVOCATION_FINALIZER: &str = "opamp.dev/revocation";
@@ -54,6 +54,10 @@ pub const REVOCATION_FINALIZER: &str = "opamp.dev/revocation";
     printcolumn(
         name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp",
         description = "Time since the agent first reported."
+    ),
+    printcolumn(
+        name = "Revision", type_ = "string", priority = 1, json_path = ".status.revision.hash",
+        description = "The revision that the fleet offers to the agent."
     ),
     printcolumn(
         name = "Access", type_ = "string", priority = 1, json_path = ".spec.access",
@@ -245,22 +249,6 @@ pub enum AgentTransport {
     // A transport of a newer version is read as this one, which promises the least.
     #[serde(rename = "HTTP", other)]
     Http,
-}
-
-/// The revision that is assigned to an agent.
-#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct AssignedRevision {
-    /// The first 10 hex digits of the revision's hash.
-    #[schemars(length(max = 64))]
-    pub hash: String,
-    /// The `metadata.uid` of the fleet to which the revision belongs.
-    #[serde(rename = "fleetUID")]
-    #[schemars(length(max = 64))]
-    pub fleet_uid: String,
-    /// The `status.rollout.epoch` of the fleet when it assigned the revision.
-    #[schemars(range(min = 0))]
-    pub epoch: i64,
 }
 
 /// An agent's description of itself. Values that are not strings are shown as

@@ -7,7 +7,12 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{condition, duration, enrollment::Enrollment, selector::AttributeSelector};
+use super::{
+    condition, duration,
+    enrollment::Enrollment,
+    rollout::{RolloutPhase, RolloutStatus, RolloutStrategy},
+    selector::AttributeSelector,
+};
 
 /// The desired state of the fleet.
 #[derive(Clone, CustomResource, Debug, Deserialize, KubeSchema, PartialEq, Serialize)]
@@ -30,7 +35,15 @@ use super::{condition, duration, enrollment::Enrollment, selector::AttributeSele
     ),
     printcolumn(
         name = "Revision", type_ = "string", json_path = ".status.currentRevision",
-        description = "The revision that all members share."
+        description = "The last revision whose rollout was completed."
+    ),
+    printcolumn(
+        name = "Update", type_ = "string", json_path = ".status.updateRevision",
+        description = "The revision to which members are updated."
+    ),
+    printcolumn(
+        name = "Step", type_ = "string", json_path = ".status.rollout.step",
+        description = "The step of the rollout, and the number of steps."
     ),
     printcolumn(
         name = "Agents", type_ = "integer", json_path = ".status.agents.matched",
@@ -51,10 +64,6 @@ use super::{condition, duration, enrollment::Enrollment, selector::AttributeSele
     printcolumn(
         name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp",
         description = "Time since the fleet was created."
-    ),
-    printcolumn(
-        name = "Update", type_ = "string", priority = 1, json_path = ".status.updateRevision",
-        description = "The revision to which members are updated."
     ),
     printcolumn(
         name = "Reason", type_ = "string", priority = 1,
@@ -91,8 +100,24 @@ pub struct AgentFleetSpec {
     /// this field is absent, members keep their connection settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connection_settings: Option<ConnectionSettingsReference>,
+    /// How a new revision reaches the members. By default, one agent gets it
+    /// first, then 10%, 50% and all. If agents fail, all return to the current
+    /// revision.
+    #[serde(default)]
+    pub rollout: RolloutStrategy,
+    /// Pins the fleet to a revision in `status.revisions`: the first 10 hex
+    /// digits of its hash. Members get the revision that was completed before
+    /// the current one at once, and others step by step. If the revision is not
+    /// kept, the fleet is `Stalled, RevisionNotFound`.
+    /// Default: the objects that the fleet names determine the revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 64))]
+    #[x_kube(validation = Rule::new("self.matches('^[0-9a-f]{10}$')")
+        .message("revision: must be the first 10 hex digits of a hash in status.revisions"))]
+    pub revision: Option<String>,
     /// The number of previous revisions to keep, in addition to those that
     /// members currently get. Each revision is a Secret owned by the fleet.
+    /// Revisions that were never completed are deleted first.
     /// From 0 to 100. Default: `10`.
     #[serde(default = "default_revision_history_limit")]
     #[schemars(range(min = 0, max = 100))]
@@ -219,8 +244,8 @@ pub struct AgentFleetStatus {
     #[serde(default = "unobserved_generation")]
     #[schemars(range(min = -1))]
     pub observed_generation: i64,
-    /// The revision that all members share: the first 10 hex digits of its
-    /// hash. Absent until there is one.
+    /// The last revision whose rollout was completed: the first 10 hex digits
+    /// of its hash. Absent until there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 10))]
     pub current_revision: Option<String>,
@@ -236,7 +261,7 @@ pub struct AgentFleetStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutStatus>,
     /// Examples of members that failed, at most 20. `agents.failed` counts all
-    /// of them.
+    /// of them. Those that stopped a rollout stay until the next attempt.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 20))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
@@ -250,7 +275,7 @@ pub struct AgentFleetStatus {
     pub warnings: Vec<String>,
     /// The revisions that are kept, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 102))]
+    #[schemars(length(max = 103))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub revisions: Vec<RevisionRecord>,
     /// `Ready` is always present; `Reconciling` and `Stalled` only while they
@@ -258,6 +283,14 @@ pub struct AgentFleetStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "condition::list_schema")]
     pub conditions: Vec<Condition>,
+}
+
+impl AgentFleet {
+    /// Returns the state of the last rollout. A fleet without a revision has nothing to roll out.
+    #[must_use]
+    pub fn rollout_phase(&self) -> RolloutPhase {
+        self.status.as_ref().and_then(|status| Some(status.rollout.as_ref()?.phase)).unwrap_or_default()
+    }
 }
 
 pub(super) fn unobserved_generation() -> i64 {
@@ -277,12 +310,17 @@ pub struct AgentCounts {
     /// Members that are connected and report that they are healthy.
     #[schemars(range(min = 0))]
     pub healthy: i64,
+    /// Members that are connected and report that they are unhealthy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0))]
+    pub unhealthy: Option<i64>,
     /// Members that have applied the configuration of their revision, or for
     /// which it contains none.
     #[schemars(range(min = 0))]
     pub up_to_date: i64,
-    /// Members that failed to apply the configuration of their revision, or for
-    /// which a template failed.
+    /// Connected members that refuse what their revision offers, or for which a
+    /// template fails. Until a rollout is completed, the number is at least
+    /// `rollout.agents.failed`.
     #[schemars(range(min = 0))]
     pub failed: i64,
     /// Members that do not accept remote configuration.
@@ -292,45 +330,6 @@ pub struct AgentCounts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0))]
     pub pending_approval: Option<i64>,
-}
-
-/// The progress of the update to the update revision.
-#[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RolloutStatus {
-    /// The state of the rollout.
-    ///
-    /// Possible values:
-    /// - `Progressing`: members are offered the update revision, and some
-    ///   connected members have neither applied nor rejected it. This lasts for
-    ///   10 minutes at most.
-    /// - `Completed`: the members have answered. The state stays the same until
-    ///   there is a new revision, even if agents join or return.
-    pub phase: RolloutPhase,
-    /// Grows with every decision about the members' revisions, so that an older
-    /// decision never replaces a newer one.
-    #[schemars(range(min = 0))]
-    pub epoch: i64,
-    /// Which members are offered the update revision: `All`, or those whose
-    /// bucket is below this hexadecimal number. The bucket is a hash of the
-    /// agent and the revision.
-    #[schemars(length(max = 18))]
-    pub threshold: String,
-    /// When the update revision was first offered to members.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub started_at: Option<Time>,
-}
-
-/// The state of a rollout.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
-pub enum RolloutPhase {
-    /// The operator waits for members to answer.
-    Progressing,
-    /// The members have answered.
-    #[default]
-    // After a rollback of the operator, a value of the newer version must not make the fleet unreadable.
-    #[serde(other)]
-    Completed,
 }
 
 /// A member that failed.
@@ -344,7 +343,8 @@ pub struct AgentFailure {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub host: Option<String>,
-    /// The reason of the agent's condition `ConfigApplied`.
+    /// The reason of one of the agent's conditions, or `CrashLoop`,
+    /// `ConnectionSettingsFailed` or `ProgressDeadlineExceeded`.
     #[schemars(length(max = 128))]
     pub reason: String,
     /// The error that the agent reported. If it has more than 500 bytes, the
@@ -365,17 +365,29 @@ pub struct RevisionRecord {
     /// The result of the revision.
     ///
     /// Possible values:
-    /// - `Completed`: it was offered to all members.
+    /// - `Progressing`: its rollout has not ended yet.
+    /// - `Completed`: it became the current revision.
+    /// - `Failed`: too many agents failed.
+    /// - `Aborted`: a user aborted its rollout.
+    /// - `Superseded`: the content changed during its rollout.
     pub outcome: RevisionOutcome,
 }
 
 /// The result of a revision.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub enum RevisionOutcome {
-    /// The revision was offered to all members.
+    /// The rollout has not ended yet.
+    Progressing,
+    /// The revision became the current one.
+    Completed,
+    /// Too many agents failed.
+    Failed,
+    /// A user aborted the rollout.
+    Aborted,
+    /// The content changed during the rollout.
     // After a rollback of the operator, a value of the newer version must not make the fleet unreadable.
     #[serde(other)]
-    Completed,
+    Superseded,
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ pub mod enrollment;
 pub mod identity;
 pub mod reasons;
 pub mod remote_config;
+pub mod rollout;
 pub mod selector;
 #[cfg(test)]
 mod tests;

@@ -73,18 +73,33 @@ readiness_reasons! {
     ///
     /// If there is a problem, the last valid revision is still offered.
     FleetReason {
-        /// The members are offered the revision that the spec asks for, and
-        /// have answered: at most 2 % of them have rejected it. Members that
-        /// are disconnected, that cannot report or that were silent for 10
-        /// minutes do not count as rejections.
+        /// All members are offered the revision that the spec asks for, and its
+        /// rollout is completed. At most `spec.rollout.maxFailures` of the
+        /// connected members refuse it. Their health no longer matters.
         Completed is Ready => "",
-        /// More than 2 % of the members, and at least one, have rejected the
-        /// offered revision, or a template fails for them. The message quotes
+        /// The rollout is completed, but more connected members refuse the
+        /// revision than `spec.rollout.maxFailures` allows. The message quotes
         /// one of them.
         AgentsFailed is Stalled => "Correct the configuration; `status.failures` names more agents with their errors.",
-        /// A new revision is offered, and some connected members have not
-        /// answered yet.
-        RollingOut is Reconciling => "Wait; this takes seconds, and 10 minutes at most.",
+        /// The operator determines which members a new revision concerns.
+        Progressing is Reconciling => "Wait; this takes seconds.",
+        /// Members get a new revision step by step.
+        RollingOut is Reconciling => "Wait; the message shows the progress.",
+        /// No member that the change concerns is connected, or most of them
+        /// have lost their connection within the last 10 minutes.
+        WaitingForAgents is Reconciling => "Wait for the agents. If they will not return, promote the revision with the command in the message.",
+        /// A change waits because `spec.rollout.paused` is true.
+        Paused is NotReady => "Set `spec.rollout.paused` to false.",
+        /// The agents of a step with `soak: Manual` have succeeded.
+        AwaitingContinue is NotReady => "Check the agents, then continue with the command in the message.",
+        /// The update has failed, and all agents return to the current revision.
+        RolledBack is Stalled => "Correct the configuration, or retry with the command in the message. `status.failures` names the agents.",
+        /// The update has failed, and all agents keep the revision that they have.
+        RolloutHalted is Stalled => "Correct the configuration, or retry, continue or abort the rollout. `status.failures` names the agents.",
+        /// A user has aborted the rollout.
+        RolloutAborted is Stalled => "Correct the configuration, or retry with the command in the message.",
+        /// `spec.revision` names a revision that is not kept.
+        RevisionNotFound is Stalled => "Choose a revision from `status.revisions`, or remove `spec.revision`.",
         /// The fleet refers to a RemoteConfig that does not exist in its
         /// namespace.
         RemoteConfigNotFound is Reconciling => "Create the RemoteConfig, or remove its name from `spec.remoteConfigs`.",
@@ -140,7 +155,7 @@ readiness_reasons! {
         AgentsFailed is Stalled => "Correct the files; `status.failures` of the fleet names more agents with their errors.",
         /// A fleet in `status.fleets` has not rolled out these files yet. The
         /// message says what it is waiting for.
-        RollingOut is Reconciling => "Wait; if it takes longer than 10 minutes, see the conditions of the fleet.",
+        RollingOut is Reconciling => "Wait; the conditions of the fleet show the progress.",
         /// A file or value refers to a ConfigMap, a Secret or a key that does
         /// not exist.
         ReferenceNotFound is Reconciling => "Create the missing object or key, or correct the reference. The operator notices the change by itself.",
@@ -307,7 +322,8 @@ agent_reasons! {
         TemplateFailed is ConfigApplied False => "Correct the template, or make the agent report the attribute in the message.",
         /// The agent waits for a user's approval, so it gets no offers.
         NotAccepted is ConfigApplied Unknown => "",
-        /// The fleet has no revision yet.
+        /// The fleet has no revision yet, or the rollout of its first revision
+        /// has not reached this agent.
         NoRevision is ConfigApplied Unknown => "See the conditions of the fleet.",
         /// No fleet selects the agent, so there is no configuration to apply.
         NotMatched is ConfigApplied Unknown => "",

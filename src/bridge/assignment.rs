@@ -10,10 +10,9 @@ use opamp::offers::{CertificateRequests, Offer, OfferHash};
 use crate::{
     agent_status::{
         agent_summary::RevisionSummary,
-        agent_view::{AssignmentView, FleetOfferView, FleetView, UnmatchedCause},
+        agent_view::{AssignmentView, FleetOfferView, FleetView, RevisionView, UnmatchedCause},
         queue::Urgency,
     },
-    api::agent::AssignedRevision,
     fleets::{
         Assignment, AssignmentInput, AssignmentOutcome, FleetEntry, FleetSnapshot, UnmatchedReason,
         offers::connection_settings::MemberConnectionSettings,
@@ -158,7 +157,10 @@ impl AgentAssignment {
         match assignment {
             Assignment::Unmatched(UnmatchedReason::DescriptionMissing)
             | Assignment::Matched(_, AssignmentOutcome::NotLoaded) => true,
-            Assignment::Matched(_, AssignmentOutcome::NoRevision) => self.in_status.is_some(),
+            // Once the first revision exists, its rollout must know the members.
+            Assignment::Matched(fleet, AssignmentOutcome::NoRevision) => {
+                self.in_status.is_some() && fleet.revisions().next().is_none()
+            }
             Assignment::Matched(..) | Assignment::Unmatched(_) => false,
         }
     }
@@ -256,7 +258,7 @@ fn offered(assignment: &Assignment) -> Option<(&str, Option<OfferHash>)> {
 /// because the agent gets nothing new.
 fn urgency(previous: Option<&Assignment>, next: &Assignment) -> Option<Urgency> {
     let detail = |assignment: &Assignment| fleet_of(assignment).map(|fleet| fleet.effective_config);
-    if previous.map(view) == Some(view(next)) && previous.and_then(detail) == detail(next) {
+    if previous.is_some_and(|previous| shows_same(view(previous), &view(next)) && detail(previous) == detail(next)) {
         return None;
     }
     let offer = offered(next);
@@ -267,6 +269,17 @@ fn urgency(previous: Option<&Assignment>, next: &Assignment) -> Option<Urgency> 
     } else {
         Urgency::Configuration
     })
+}
+
+/// Returns whether two views result in the same status. A step of a rollout changes the epoch for all members.
+fn shows_same(mut previous: AssignmentView, next: &AssignmentView) -> bool {
+    if let (AssignmentView::Matched(previous), AssignmentView::Matched(next)) = (&mut previous, next)
+        && let FleetOfferView::Offer { revision, .. } = &mut previous.offer
+        && let Some(next) = next.offer.revision().filter(|next| next.is_shown_by(revision.epoch))
+    {
+        (revision.epoch, revision.attempt) = (next.epoch, next.attempt);
+    }
+    previous == *next
 }
 
 /// Returns the part of an assignment that the status shows.
@@ -280,10 +293,11 @@ fn view(assignment: &Assignment) -> AssignmentView {
             return AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects);
         }
     };
-    let revision = |hash: &RevisionHash, epoch: &i64| AssignedRevision {
+    let revision = |hash: &RevisionHash, epoch: &i64| RevisionView {
         hash: hash.short(),
         fleet_uid: fleet.uid.clone(),
         epoch: *epoch,
+        attempt: fleet.attempt_of(&hash.short()).map_or(0, |attempt| attempt.epoch),
     };
     let offer = match outcome {
         // The fleet's conditions report why a revision is withheld.

@@ -3,11 +3,16 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use arc_swap::ArcSwap;
+use jiff::Timestamp;
 use kube::Client;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{
-    agent_fleet::fleet_counters::{FleetMembers, group_by_fleet},
+    agent_fleet::{
+        concerned_agents::RevisionComparison,
+        fleet_counters::{FleetMembers, group_by_fleet},
+    },
     certificate_context::CertificateContext,
     inputs::{sources::Sources, watches::InputWatches},
     metrics::ControllerMetrics,
@@ -64,6 +69,9 @@ pub struct LeaderContext {
     pub sources: Arc<Sources>,
     /// The members of each fleet, at most one second old.
     pub members: ArcSwap<FleetMembers>,
+    /// A cache for each fleet whose rollout is not completed.
+    pub comparisons: Mutex<BTreeMap<ObjectKey, RevisionComparison>>,
+    pub leading_since: Timestamp,
 }
 
 impl LeaderContext {
@@ -78,6 +86,8 @@ impl LeaderContext {
             connection_settings: ReconciledObjects::watch(watches, &replica.metrics).await,
             sources: Arc::new(Sources::watch(watches, replica.client.clone(), replica.requests.clone()).await),
             members: ArcSwap::from_pointee(group_by_fleet(replica.agents.all())),
+            comparisons: Mutex::default(),
+            leading_since: Timestamp::now(),
             replica,
         }
     }

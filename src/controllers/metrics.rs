@@ -1,14 +1,31 @@
 //! The metrics of the controllers.
 
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+};
+
+use jiff::Timestamp;
+use kube::{ResourceExt as _, runtime::reflector::Store};
+use parking_lot::Mutex;
 use prometheus_client::{
-    metrics::{counter::Counter, family::Family},
+    collector::Collector,
+    encoding::{DescriptorEncoder, MetricEncoder},
+    metrics::{MetricType, counter::Counter, family::Family},
     registry::Registry,
+};
+
+use crate::api::{
+    agent_fleet::{AgentFleet, AgentFleetStatus},
+    condition::{ConditionStatus, ConditionType, find},
+    rollout::RolloutPhase,
 };
 
 /// The metric families of the controllers.
 #[derive(Clone, Debug, Default)]
 pub struct ControllerMetrics {
     pub(super) plans: Family<[(&'static str, String); 2], Counter>,
+    pub(super) fleets: FleetStatusMetrics,
 }
 
 impl ControllerMetrics {
@@ -16,6 +33,85 @@ impl ControllerMetrics {
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         registry.register("plans", "Status updates by the leader, by kind and outcome", metrics.plans.clone());
+        registry.register_collector(Box::new(metrics.fleets.clone()));
         metrics
     }
+}
+
+/// Reads the status of all fleets at each scrape. So a deleted fleet or a previous leader leaves no series behind.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FleetStatusMetrics(Arc<Mutex<Weak<Store<AgentFleet>>>>);
+
+/// The values of one fleet in one family, each with an optional label.
+type FleetSamples<'a> = Vec<(Option<(&'a str, &'a str)>, i64)>;
+
+impl FleetStatusMetrics {
+    /// Exports these fleets until the caller drops the store.
+    pub(super) fn export(&self, fleets: &Arc<Store<AgentFleet>>) {
+        *self.0.lock() = Arc::downgrade(fleets);
+    }
+
+    fn encode_family(
+        &self,
+        mut family: MetricEncoder<'_>,
+        samples: fn(&AgentFleetStatus) -> FleetSamples<'_>,
+    ) -> fmt::Result {
+        for fleet in self.0.lock().upgrade().iter().flat_map(|store| store.state()) {
+            let (namespace, name) = (fleet.namespace().unwrap_or_default(), fleet.name_any());
+            for (label, value) in fleet.status.iter().flat_map(samples) {
+                let labels: Vec<_> = [("namespace", &*namespace), ("fleet", &*name)].into_iter().chain(label).collect();
+                family.encode_family(&labels)?.encode_gauge(&value)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Collector for FleetStatusMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let (help, gauge) = ("Members of a fleet, by state", MetricType::Gauge);
+        self.encode_family(encoder.encode_descriptor("fleet_agents", help, None, gauge)?, members)?;
+        let help = "Whether a fleet is ready, with the reason";
+        self.encode_family(encoder.encode_descriptor("fleet_ready", help, None, gauge)?, ready)?;
+        let help = "Agents in the last rollout of a fleet, by state";
+        self.encode_family(encoder.encode_descriptor("rollout_agents", help, None, gauge)?, verdicts)?;
+        let help = "Time since the step of a rollout began; 0 if the rollout has ended";
+        self.encode_family(encoder.encode_descriptor("rollout_step_age_seconds", help, None, gauge)?, step_age)
+    }
+}
+
+fn members(status: &AgentFleetStatus) -> FleetSamples<'_> {
+    let agents = status.agents.clone().unwrap_or_default();
+    by_state(&[
+        ("Matched", agents.matched),
+        ("Connected", agents.connected),
+        ("Unhealthy", agents.unhealthy.unwrap_or_default()),
+        ("UpToDate", agents.up_to_date),
+        ("Failed", agents.failed),
+    ])
+}
+
+fn verdicts(status: &AgentFleetStatus) -> FleetSamples<'_> {
+    let agents = status.rollout.as_ref().map(|rollout| rollout.agents).unwrap_or_default();
+    by_state(&[
+        ("Given", agents.given),
+        ("Succeeded", agents.succeeded),
+        ("Pending", agents.pending),
+        ("Failed", agents.failed),
+    ])
+}
+
+fn by_state(counts: &[(&'static str, i64)]) -> FleetSamples<'static> {
+    counts.iter().map(|&(state, count)| (Some(("state", state)), count)).collect()
+}
+
+fn ready(status: &AgentFleetStatus) -> FleetSamples<'_> {
+    let Some(ready) = find(&status.conditions, ConditionType::Ready) else { return Vec::new() };
+    vec![(Some(("reason", &ready.reason)), i64::from(ready.status == ConditionStatus::True.as_str()))]
+}
+
+fn step_age(status: &AgentFleetStatus) -> FleetSamples<'_> {
+    let running = status.rollout.as_ref().filter(|rollout| rollout.phase == RolloutPhase::Progressing);
+    let start = running.and_then(|rollout| rollout.step_started_at.as_ref());
+    vec![(None, start.map_or(0, |start| Timestamp::now().duration_since(start.0).as_secs()))]
 }

@@ -34,18 +34,24 @@ impl StatusUpdate {
 
 /// Compares the condition `Ready` in two states of an object. Returns an event if there is a new or different fault, or
 /// if the object has recovered. A new object without a fault causes no event, and neither does a change of the message
-/// alone. A rollout has its own event, which names the revision.
+/// alone. The start of a rollout and its steps have their own events.
 #[must_use]
 pub fn transition(old: &[Condition], new: &[DesiredCondition]) -> Option<Transition> {
+    use FleetReason::{AwaitingContinue, Paused, Progressing, RollingOut, RolloutAborted, WaitingForAgents};
     let old = find(old, ConditionType::Ready);
     let new = new.iter().find(|new| new.condition == ConditionType::Ready)?;
     let is_same_status = old.is_some_and(|old| old.status == new.status.as_str());
     let is_same_reason = old.is_some_and(|old| old.reason == new.reason);
-    if is_same_status && is_same_reason || new.reason == FleetReason::RollingOut.declaration().name {
+    let is_in = |reasons: &[FleetReason], name: &str| reasons.iter().any(|reason| reason.declaration().name == name);
+    let is_resumed = old.is_some_and(|old| is_in(&[Paused, WaitingForAgents], &old.reason));
+    if is_same_status && is_same_reason || is_in(&[Progressing, RollingOut], new.reason) && !is_resumed {
         return None;
     }
-    let severity = if new.status == ConditionStatus::False { Severity::Warning } else { Severity::Normal };
-    let is_reported = severity == Severity::Warning || old.is_some() && !is_same_status;
+    let is_expected =
+        is_in(&[Progressing, RollingOut, WaitingForAgents, Paused, AwaitingContinue, RolloutAborted], new.reason);
+    let is_ready = new.status != ConditionStatus::False;
+    let severity = if is_ready || is_expected { Severity::Normal } else { Severity::Warning };
+    let is_reported = !is_ready || old.is_some() && !is_same_status;
     is_reported.then(|| Transition { severity, reason: new.reason, note: new.message.clone() })
 }
 
@@ -73,6 +79,7 @@ mod tests {
             ("no longer ready", valid(), clash(), Some((Severity::Warning, "FileNameClash"))),
             ("valid again", clash(), valid(), Some((Severity::Normal, "Completed"))),
             ("rolling out", valid(), ready(ConditionStatus::False, "RollingOut"), None),
+            ("not a fault", valid(), ready(ConditionStatus::False, "Paused"), Some((Severity::Normal, "Paused"))),
             ("still valid", valid(), valid(), None),
         ] {
             let found = transition(&merge(&[], old, Some(1), Timestamp::UNIX_EPOCH), &new);

@@ -7,6 +7,7 @@ use opamp::{InstanceUid, offers::Offer, reports::Attributes};
 use super::{
     fleet::{EnrollingClient, FleetEntry, Offering, Policy},
     offers::remote_config::OfferError,
+    partition::Threshold,
 };
 use crate::{fleets::offers::connection_settings::MemberConnectionSettings, revisions::revision::RevisionHash};
 
@@ -155,29 +156,34 @@ impl FleetSnapshot {
         let mut elsewhere = None;
         for fleet in admitting.filter(|fleet| fleet.selects(attributes)) {
             if input.namespace.is_none_or(|namespace| namespace == fleet.namespace) {
-                return self.assign_to(fleet, input.uid, attributes);
+                return self.assign_to(fleet, input, attributes);
             }
             elsewhere = elsewhere.or(Some(fleet));
         }
         match elsewhere {
-            Some(fleet) => self.assign_to(fleet, input.uid, attributes),
+            Some(fleet) => self.assign_to(fleet, input, attributes),
             None => Assignment::Unmatched(UnmatchedReason::NoFleetSelects),
         }
     }
 
-    fn assign_to(&self, fleet: &Arc<FleetEntry>, uid: InstanceUid, attributes: &Attributes) -> Assignment {
-        Assignment::Matched(Arc::clone(fleet), self.outcome(fleet, &uid, attributes))
+    fn assign_to(&self, fleet: &Arc<FleetEntry>, input: &AssignmentInput<'_>, attributes: &Attributes) -> Assignment {
+        Assignment::Matched(Arc::clone(fleet), self.outcome(fleet, input, attributes))
     }
 
-    fn outcome(&self, fleet: &FleetEntry, uid: &InstanceUid, attributes: &Attributes) -> AssignmentOutcome {
+    fn outcome(&self, fleet: &FleetEntry, input: &AssignmentInput<'_>, attributes: &Attributes) -> AssignmentOutcome {
         let revisions = match &fleet.offering {
             Offering::NoRevision => return AssignmentOutcome::NoRevision,
             Offering::NotLoaded => return AssignmentOutcome::NotLoaded,
             Offering::Revisions(revisions) => revisions,
         };
-        let Some(loaded) = revisions.for_agent(uid, &fleet.uid, |revision| revision.hash().short()) else {
-            return AssignmentOutcome::NoRevision;
+        let uid = &input.uid;
+        // Without an object, the leader cannot see whether the update fails on the agent.
+        let loaded = if input.namespace.is_none() && revisions.threshold != Threshold::All {
+            revisions.current.as_ref()
+        } else {
+            revisions.for_agent(uid, |key| attributes.get(key), &fleet.uid, |revision| revision.hash().short())
         };
+        let Some(loaded) = loaded else { return AssignmentOutcome::NoRevision };
         let (revision, epoch) = (loaded.hash(), revisions.epoch);
         let connection = loaded.settings().map(|settings| MemberConnectionSettings {
             settings: Arc::clone(settings),
@@ -225,7 +231,6 @@ mod tests {
         fleets::{
             fleet::{AnonymousNamespaces, Revisions},
             offers::remote_config::LoadedRevision,
-            partition::Threshold,
         },
         revisions::{
             connection_settings::SourceReference,
@@ -373,7 +378,13 @@ mod tests {
         update: Option<&Arc<LoadedRevision>>,
         threshold: Threshold,
     ) -> Offering {
-        Offering::Revisions(Revisions { current: current.cloned(), update: update.cloned(), threshold, epoch: 7 })
+        Offering::Revisions(Revisions {
+            current: current.cloned(),
+            update: update.cloned(),
+            threshold,
+            epoch: 7,
+            attempt: None,
+        })
     }
 
     fn outcome(offering: Offering) -> AssignmentOutcome {
@@ -390,6 +401,7 @@ mod tests {
         let update = loaded("update", TemplateMode::Disabled, ContentOrigin::Inline);
         for (case, offering, expected) in [
             ("not begun", offering(Some(&current), Some(&update), Threshold::Below(0)), Some(&current)),
+            ("no object", offering(Some(&current), Some(&update), Threshold::Below(u64::MAX)), Some(&current)),
             ("for all", offering(Some(&current), Some(&update), Threshold::All), Some(&update)),
             ("no update", offering(Some(&current), None, Threshold::All), Some(&current)),
             ("first one, not begun", offering(None, Some(&update), Threshold::Below(0)), None),
@@ -465,8 +477,8 @@ mod tests {
             let update = loaded("update", TemplateMode::Disabled, ContentOrigin::Inline);
             let uid = InstanceUid::from_wire(&uid).unwrap();
             let at = |threshold| {
-                let revisions = Revisions { current: Some(current.clone()), update: Some(update.clone()), threshold, epoch: 1 };
-                revisions.for_agent(&uid, "fleet", |it| it.hash().short()).map(|revision| revision.hash())
+                let revisions = Revisions { current: Some(current.clone()), update: Some(update.clone()), threshold, epoch: 1, attempt: None };
+                revisions.for_agent(&uid, |_| None, "fleet", |it| it.hash().short()).map(|revision| revision.hash())
             };
             let (low, high) = (Threshold::Below(low.min(high)), Threshold::Below(low.max(high)));
             prop_assert!(at(low) != Some(update.hash()) || at(high) == Some(update.hash()));

@@ -144,6 +144,19 @@ pub struct Revisions<R = Arc<LoadedRevision>> {
     pub threshold: Threshold,
     /// The fleet's `status.rollout.epoch`. It increases with every decision about which revisions agents receive.
     pub epoch: i64,
+    /// The last attempt to roll out the update revision.
+    pub attempt: Option<Arc<RolloutAttempt>>,
+}
+
+/// The part of `status.rollout` that stays the same during an attempt.
+#[derive(Debug, Eq, PartialEq)]
+pub struct RolloutAttempt {
+    /// The fleet's epoch at the start.
+    pub epoch: i64,
+    /// When the attempt started.
+    pub started_at: Timestamp,
+    /// Selects the agents that come first.
+    pub selector: Option<AttributeSelector>,
 }
 
 /// The revisions that a fleet's status references by their short hashes.
@@ -157,26 +170,42 @@ impl<R: PartialEq> Revisions<R> {
     }
 
     /// Returns the revision for an agent: either the current or the update revision.
-    pub fn for_agent(&self, uid: &InstanceUid, fleet_uid: &str, short_hash: fn(&R) -> String) -> Option<&R> {
-        match &self.update {
-            Some(update) if self.threshold == Threshold::All => Some(update),
-            Some(update) if self.threshold.includes(Bucket::of(uid, fleet_uid, &short_hash(update))) => Some(update),
-            Some(_) | None => self.current.as_ref(),
-        }
+    pub fn for_agent<'a>(
+        &self,
+        uid: &InstanceUid,
+        attribute: impl Fn(&str) -> Option<&'a str>,
+        fleet_uid: &str,
+        short_hash: fn(&R) -> String,
+    ) -> Option<&R> {
+        let canaries = self.attempt.as_ref().and_then(|attempt| attempt.selector.as_ref());
+        let gets = |update: &&R| match self.threshold {
+            Threshold::All => true,
+            Threshold::NONE => false,
+            Threshold::Below(_) => {
+                let bucket = Bucket::of(uid, fleet_uid, &short_hash(update));
+                self.threshold.includes(bucket.canaries_first(canaries, attribute))
+            }
+        };
+        self.update.as_ref().filter(gets).or(self.current.as_ref())
     }
 }
 
 impl RevisionReferences {
-    /// Reads the revisions from a fleet's status. If a newer version of the operator has written a threshold that this
-    /// version cannot read, all agents get the current revision.
+    /// Reads the revisions from a fleet's status.
     #[must_use]
     pub fn of(status: Option<&AgentFleetStatus>) -> Self {
-        let status = status.cloned().unwrap_or_default();
-        let (threshold, epoch) = match status.rollout {
-            Some(rollout) => (Threshold::parse(&rollout.threshold).unwrap_or(Threshold::Below(0)), rollout.epoch),
-            None => (Threshold::All, 0),
-        };
-        Self { current: status.current_revision, update: status.update_revision, threshold, epoch }
+        let rollout = status.and_then(|status| status.rollout.as_ref());
+        let attempt = rollout.and_then(|rollout| {
+            let (started_at, selector) = (rollout.started_at.as_ref()?.0, rollout.selector.clone());
+            Some(Arc::new(RolloutAttempt { epoch: rollout.attempt, started_at, selector }))
+        });
+        Self {
+            current: status.and_then(|status| status.current_revision.clone()),
+            update: status.and_then(|status| status.update_revision.clone()),
+            threshold: rollout.map_or(Threshold::All, Threshold::of),
+            epoch: rollout.map_or(0, |rollout| rollout.epoch),
+            attempt,
+        }
     }
 }
 
@@ -285,6 +314,13 @@ impl FleetEntry {
         revisions.into_iter().flat_map(Revisions::distinct)
     }
 
+    /// Returns the attempt that rolls out the revision with this short hash, if it is the update revision.
+    #[must_use]
+    pub fn attempt_of(&self, revision: &str) -> Option<&RolloutAttempt> {
+        let Offering::Revisions(Revisions { update: Some(update), attempt, .. }) = &self.offering else { return None };
+        attempt.as_deref().filter(|_| update.hash().short() == revision)
+    }
+
     /// Returns whether the fleet selects an agent with these attributes.
     #[must_use]
     pub fn selects(&self, attributes: &Attributes) -> bool {
@@ -389,7 +425,8 @@ mod tests {
         let mut fleet = AgentFleet::new("edge", serde_json::from_value(json!({"selector": {}})).unwrap());
         (fleet.metadata.namespace, fleet.metadata.uid) = (Some("telemetry".into()), Some("uid".into()));
         let (current, update) = (with_secret(b"old-canary"), with_secret(b"new-canary"));
-        let offering = Offering::Revisions(Revisions { current, update, threshold: Threshold::Below(0), epoch: 1 });
+        let offering =
+            Offering::Revisions(Revisions { current, update, threshold: Threshold::Below(0), epoch: 1, attempt: None });
         let fleet = FleetEntry::new(&fleet, offering).unwrap();
         assert_eq!(fleet.redact("old-canary, new-canary, other"), "[redacted], [redacted], other");
         let value = Credential { kind: CredentialKind::Value, value: "Bearer token-canary".into() };

@@ -6,6 +6,8 @@ use std::fmt;
 use opamp::InstanceUid;
 use sha2::{Digest, Sha256};
 
+use crate::api::{rollout::RolloutStatus, selector::AttributeSelector};
+
 /// The position of an agent in the rollout order of a revision.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Bucket(u64);
@@ -25,19 +27,47 @@ impl Bucket {
             .into();
         Self(digest.first_chunk().map_or(0, |head| u64::from_be_bytes(*head)))
     }
+
+    /// Moves the agents that the selector of a first step matches below [`Threshold::CANARIES`], and all others above.
+    #[must_use]
+    pub fn canaries_first<'a>(
+        self,
+        selector: Option<&AttributeSelector>,
+        attribute: impl Fn(&str) -> Option<&'a str>,
+    ) -> Self {
+        selector.map_or(self, |selector| Self((self.0 >> 1) | (u64::from(!selector.matches(attribute)) << 63)))
+    }
 }
 
 /// The progress of a rollout. Agents whose bucket is below the threshold receive the update revision.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Threshold {
+    /// Agents whose bucket is below this limit receive the update.
+    Below(u64),
     /// All agents receive the update.
     #[default]
     All,
-    /// Agents whose bucket is below this limit receive the update. 0 means no agents.
-    Below(u64),
 }
 
 impl Threshold {
+    /// No agent receives the update.
+    pub const NONE: Self = Self::Below(0);
+    /// The agents that the selector of the first step matches receive the update.
+    pub const CANARIES: Self = Self::Below(1 << 63);
+
+    /// Returns the lowest threshold that includes this bucket.
+    #[must_use]
+    pub fn up_to(bucket: Bucket) -> Self {
+        bucket.0.checked_add(1).map_or(Self::All, Self::Below)
+    }
+
+    /// Returns the threshold of a rollout. If a newer version of the operator has written one that this version cannot
+    /// read, all agents get the current revision.
+    #[must_use]
+    pub fn of(rollout: &RolloutStatus) -> Self {
+        Self::parse(&rollout.threshold).unwrap_or(Self::NONE)
+    }
+
     /// Reads `status.rollout.threshold`: `All`, or `0x` and hexadecimal digits. Returns `None` for any other text.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {

@@ -205,7 +205,7 @@ apply_samples() {
 start_agents() {
   step "Start twenty agents" "Real OpAMP clients (opamp-go), half of them on Linux, half on Windows. Nobody told the cluster of them."
   mkfifo "$work/commands" "$work/replies"
-  "$OPAMP_TEST_AGENTS" -endpoint "ws://$listen/v1/opamp" -count 20 -seed demo -heartbeat 5s \
+  "$OPAMP_TEST_AGENTS" -endpoint "ws://$listen/v1/opamp" -count 20 -seed demo -heartbeat 5s -refuse timeuot \
     -identifying service.name=otelcol -identifying 'service.instance.id={uid}' -identifying service.version=0.140.0 \
     -non-identifying 'host.name=host-{index}' -non-identifying 'os.type=linux|windows' \
     -non-identifying deployment.environment=demo < "$work/commands" > "$work/replies" 2> "$work/agents.log" &
@@ -226,11 +226,16 @@ config_is_applied() {
 }
 
 change_reaches_them() {
-  step "Change the configuration" "The batch processor shall wait 10 s instead of 5 s."
+  step "Change the configuration" "The batch processor shall wait 10 s instead of 5 s. One agent tries it for 10 s, then half of them, then all."
+  show "$KUBECTL" patch fleet edge -n telemetry --type=merge \
+    -p '{"spec":{"rollout":{"steps":[{"agents":1,"soak":"10s"},{"agents":"50%"},{"agents":"100%"}]}}}'
   k get remoteconfig base -o json | sed 's/timeout: 5s/timeout: 10s/' | k replace -f - > /dev/null
+  expect "the first step has begun" 15 field_is fleet/edge '{.status.rollout.step}' 1/3
+  show "$KUBECTL" get fleets -n telemetry
   ask_agents '{"do":"wait","for":{"applied":"*","running":"timeout: 10s"},"count":20,"timeout":"30s"}' > /dev/null ||
     fail "the change did not reach every agent in 30 s"
   good "all twenty run the new configuration"
+  expect "the rollout is completed" 30 field_is fleet/edge '{.status.rollout.phase}' Completed
   expect "and the fleet counts them" 30 field_is fleet/edge '{.status.agents.upToDate}' 20
   show "$KUBECTL" get fleets -n telemetry
   local changed
@@ -238,6 +243,21 @@ change_reaches_them() {
   [ "$changed" != "$revision" ] || fail "the revision should have changed"
   good "the revision went from $revision to $changed"
   revision=$changed
+}
+
+bad_change_stops() {
+  step "Make a bad change" "A key is misspelt. The file is valid YAML, so only an agent can find the mistake."
+  k get remoteconfig base -o json | sed 's/timeout: 10s/timeuot: 10s/' | k replace -f - > /dev/null
+  expect "the fleet rolls it back" 30 field_is fleet/edge '{.status.rollout.phase}' RolledBack
+  expect "all twenty have the previous revision" 30 field_is fleet/edge '{.status.agents.upToDate}' 20
+  show "$KUBECTL" get fleets -n telemetry
+  show "$KUBECTL" get fleet edge -n telemetry -o 'jsonpath={.status.conditions[0].message}{"\n"}'
+  if ask_agents '{"do":"wait","for":{"offers":3},"count":2,"timeout":"1s"}' > /dev/null; then
+    fail "a second agent was offered the bad change"
+  fi
+  good "only one of twenty agents was offered it"
+  k get remoteconfig base -o json | sed 's/timeuot: 10s/timeout: 10s/' | k replace -f - > /dev/null
+  expect "without the mistake, the fleet is ready again" 15 field_is fleet/edge '{.status.conditions[?(@.type=="Ready")].status}' True
 }
 
 break_it() {
@@ -307,6 +327,7 @@ apply_samples
 start_agents
 config_is_applied
 change_reaches_them
+bad_change_stops
 break_it
 mend_it
 fall_ill

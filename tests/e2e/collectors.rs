@@ -19,6 +19,7 @@ async fn collector_set_up_as_in_the_readme_applies_the_sample_configuration() {
     let scenario = Scenario::begin("readme").await;
     let operator = scenario.operator().await;
     scenario.apply_samples();
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), REPORTED).await;
     let supervisor = Supervisor::start(&scenario.folder, operator.listen, None).await;
 
     let report = supervisor.report_after("", REPORTED).await;
@@ -46,7 +47,7 @@ fn exporter_with(setting: &str) -> String {
 }
 
 /// The port is a free one, and the collector's own metrics take none.
-fn pipeline_to(exporter: &str) -> Value {
+pub fn pipeline_to(exporter: &str) -> Value {
     let body = format!(
         "receivers:\n  otlp: {{protocols: {{http: {{endpoint: '127.0.0.1:0'}}}}}}\nservice:\n  telemetry: {{metrics: {{level: none}}}}\n  pipelines:\n    traces: {{receivers: [otlp], exporters: [{exporter}]}}\n"
     );
@@ -110,11 +111,11 @@ async fn wait_until_ready(scenario: &Scenario) {
 }
 
 async fn assert_fault_is_reported(scenario: &Scenario, fault: &str) {
-    let stalled = scenario.condition((Kind::Fleet, "edge"), ("Stalled", "True", "AgentsFailed"), SOON).await;
+    let stalled = scenario.condition((Kind::Fleet, "edge"), ("Stalled", "True", "RolloutHalted"), SOON).await;
     for part in ["'exporters'", r#""otlphttp""#, fault] {
         assert!(stalled.message.contains(part), "the message has {part}: {stalled:?}");
     }
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "False", "AgentsFailed"), SOON).await;
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "False", "RolloutHalted"), SOON).await;
     scenario.condition((Kind::RemoteConfig, "exporter"), ("Stalled", "True", "AgentsFailed"), SOON).await;
 
     let events = ["-n", &scenario.namespace, "get", "events", "--field-selector=type=Warning", "-o", "json"];
@@ -122,7 +123,7 @@ async fn assert_fault_is_reported(scenario: &Scenario, fault: &str) {
     let events = events["items"].as_array().expect("a list");
     let of_fleet = events.iter().filter(|event| event["involvedObject"]["kind"] == "AgentFleet");
     let of_fault = of_fleet.filter(|event| text(&event["message"]).contains(fault));
-    assert_eq!(of_fault.map(|event| text(&event["reason"])).collect::<Vec<_>>(), ["AgentsFailed"], "one event");
+    assert_eq!(of_fault.map(|event| text(&event["reason"])).collect::<Vec<_>>(), ["RolloutHalted"], "one event");
 
     let objects = [scenario.list(Kind::Agent).await, scenario.list(Kind::Fleet).await, events.clone()].concat();
     assert!(!Value::from(objects).to_string().contains(SECRET), "no object contains the secret");

@@ -102,6 +102,7 @@ fn apply(scenario: &Scenario, operator: &Operator) {
             "apiVersion": "opamp.dev/v1alpha1", "kind": "AgentFleet", "metadata": {"name": "edge"},
             "spec": {
                 "selector": {"matchAttributes": {"service.name": "edge"}},
+                "rollout": crate::harness::resources::all_at_once(),
                 "remoteConfigs": [{"name": "base"}], "connectionSettings": {"name": "edge"},
                 "enrollment": {"methods": ["ClientCertificate", "EnrollmentToken", "Basic"]},
             },

@@ -31,6 +31,7 @@ pub(super) fn apply_fleet(scenario: &Scenario, endpoint: &str, approval: &str, c
             "apiVersion": "opamp.dev/v1alpha1", "kind": "AgentFleet", "metadata": {"name": "edge"},
             "spec": {
                 "selector": {"matchAttributes": {"service.name": "edge"}},
+                "rollout": crate::harness::resources::all_at_once(),
                 "remoteConfigs": [{"name": "base"}],
                 "connectionSettings": {"name": "edge"},
                 "enrollment": {

@@ -26,6 +26,7 @@ mod replicas;
 mod restarts;
 mod returns;
 mod revocations;
+mod rollouts;
 mod rotation;
 mod scale;
 mod secrets;

@@ -110,6 +110,7 @@ async fn failed_config_is_counted_and_offered_again_only_on_request() {
         remote_config("base").file("collector.yaml", &collector_config("unwelcome")).build(),
         fleet("edge").offering(&["base"]).build(),
     ]);
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), 2 * SOON).await;
     let swarm = agents(2, "edge").with("-refuse", "unwelcome").with("-heartbeat", "1s");
     let swarm = swarm.start(&operator.websocket());
     swarm.all(Reached::failed(), SOON).await;

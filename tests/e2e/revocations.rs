@@ -42,6 +42,7 @@ fn fleet_of(operator: &Operator) -> [Value; 2] {
         "apiVersion": "opamp.dev/v1alpha1", "kind": "AgentFleet", "metadata": {"name": name},
         "spec": {
             "selector": {"matchAttributes": {"service.name": name}},
+            "rollout": crate::harness::resources::all_at_once(),
             "remoteConfigs": [{"name": "base"}], "connectionSettings": {"name": name},
             "enrollment": {"methods": ["ClientCertificate", "EnrollmentToken"]},
         },

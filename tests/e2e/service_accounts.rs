@@ -20,6 +20,7 @@ fn fleet(name: &str, named: &Value) -> Value {
         "apiVersion": "opamp.dev/v1alpha1", "kind": "AgentFleet", "metadata": {"name": name},
         "spec": {
             "selector": {"matchAttributes": {"service.name": name}},
+            "rollout": crate::harness::resources::all_at_once(),
             "enrollment": {"methods": ["ServiceAccount"], "serviceAccounts": named},
         },
     })

@@ -37,6 +37,7 @@ async fn template_error_of_one_agent_does_not_affect_other_agents() {
     racked.all(Reached::running("rack: any"), SOON).await;
     lost.all(Reached::running("rack: any"), SOON).await;
 
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
     let body = "rack: {{ agent.attributes[\"rack\"] }}";
     scenario.apply(&[remote_config("base").templated().file("rack.yaml", body).build()]);
     racked.all(Reached::running("rack: r"), SOON).await;
@@ -45,6 +46,6 @@ async fn template_error_of_one_agent_does_not_affect_other_agents() {
     assert!(failed.message.contains("rack"), "the message names what is missing: {failed:?}");
     scenario.fleet_counts("edge", &[("matched", 4), ("upToDate", 3), ("failed", 1)], SOON).await;
     assert_eq!(lost.running(0).await.trim(), "rack: any", "it keeps what it has");
-    let stalled = scenario.condition((Kind::Fleet, "edge"), ("Stalled", "True", "AgentsFailed"), SOON).await;
+    let stalled = scenario.condition((Kind::Fleet, "edge"), ("Stalled", "True", "RolloutHalted"), SOON).await;
     assert!(stalled.message.contains(uid), "one of four is more than 2 %: {stalled:?}");
 }

@@ -70,6 +70,11 @@ pub fn name(object: &Value) -> String {
     text(&object["metadata"]["name"])
 }
 
+/// The `spec.rollout` for tests that are not about rollouts: all agents get a change at once, and keep it.
+pub fn all_at_once() -> Value {
+    json!({"steps": [{"agents": "100%"}], "failurePolicy": "Pause"})
+}
+
 /// A fleet that accepts any agent whose `service.name` is the fleet's name.
 pub fn fleet(name: &str) -> Fleet {
     Fleet(json!({
@@ -78,6 +83,7 @@ pub fn fleet(name: &str) -> Fleet {
             "selector": {"matchAttributes": {"service.name": name}},
             "enrollment": {"methods": ["Anonymous"]},
             "remoteConfigs": [],
+            "rollout": all_at_once(),
         },
     }))
 }
@@ -89,6 +95,12 @@ impl Fleet {
     /// Offers these RemoteConfigs, in this order.
     pub fn offering(mut self, remote_configs: &[&str]) -> Self {
         self.0["spec"]["remoteConfigs"] = remote_configs.iter().map(|name| json!({"name": name})).collect();
+        self
+    }
+
+    /// Uses this `spec.rollout`.
+    pub fn rolling_out(mut self, strategy: Value) -> Self {
+        self.0["spec"]["rollout"] = strategy;
         self
     }
 

@@ -7,6 +7,7 @@ use std::{
     path::Path,
     path::PathBuf,
     process::Stdio,
+    sync::Arc,
     time::Duration,
 };
 
@@ -29,7 +30,7 @@ pub struct Supervisor {
     /// The supervisor leads it, and its collector is in it.
     group: u32,
     _child: Child,
-    _place: MutexGuard<'static, ()>,
+    place: Arc<MutexGuard<'static, ()>>,
 }
 
 /// What the supervisor last reported about a configuration.
@@ -66,7 +67,22 @@ impl Supervisor {
     /// Starts it with the documented `supervisor.yaml`, except for the operator's address. It merges `local_file` with the
     /// files from the operator.
     pub async fn start(folder: &Path, operator: SocketAddr, local_file: Option<&str>) -> Self {
-        let place = PLACE.lock().await;
+        Self::start_in(Arc::new(PLACE.lock().await), folder, operator, local_file).await
+    }
+
+    /// Starts one more. The collectors that already run must not use the default ports.
+    pub async fn beside(&self, name: &str, operator: SocketAddr) -> Self {
+        let folder = self.folder.join(name);
+        fs::create_dir(&folder).expect("a folder for the supervisor");
+        Self::start_in(Arc::clone(&self.place), &folder, operator, None).await
+    }
+
+    async fn start_in(
+        place: Arc<MutexGuard<'static, ()>>,
+        folder: &Path,
+        operator: SocketAddr,
+        local_file: Option<&str>,
+    ) -> Self {
         wait_for("the ports of the previous collector are free", Duration::from_secs(30), async || {
             PORTS
                 .iter()
@@ -94,7 +110,7 @@ impl Supervisor {
             .expect("the supervisor is built (tests/e2e/clients.sh)");
         let group = child.id().expect("it was just started");
         guardian::watch_process(group);
-        Self { folder: folder.to_owned(), group, _child: child, _place: place }
+        Self { folder: folder.to_owned(), group, _child: child, place }
     }
 
     /// Waits until it has reported how another configuration than `previous` ended.

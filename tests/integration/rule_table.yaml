@@ -38,6 +38,37 @@
           certificates: {issuer: CertManager, issuerRef: {name: corp, kind: ClusterIssuer}, duration: 24h, renewBefore: 8h}
         effectiveConfig: Stored
         retention: {disconnectedFor: 1h30m}
+  - case: all kinds of steps
+    change: {spec: {rollout: {steps: [{selector: {}, soak: 1h}, {agents: 5, soak: Manual}, {agents: 100%}]}}}
+  - case: a pinned and paused fleet
+    change: {spec: {revision: 3f9a1c2b07, rollout: {paused: true, progressDeadline: 10s, maxFailures: 0, failurePolicy: Pause}}}
+  - case: a last step for 100 agents
+    change: {spec: {rollout: {steps: [{agents: 100}]}}}
+    rule: "steps: the last step must have agents: 100%"
+  - case: a selector in the second step
+    change: {spec: {rollout: {steps: [{agents: 1}, {selector: {}}, {agents: 100%}]}}}
+    rule: "steps: only the first step may have a selector; use several fleets for several rings"
+  - case: a step without agents
+    change: {spec: {rollout: {steps: [{soak: 1m}, {agents: 100%}]}}}
+    rule: "steps: a step must have either agents or selector"
+  - case: a step for no agent
+    change: {spec: {rollout: {steps: [{agents: 0}, {agents: 100%}]}}}
+    schema: "should be greater than or equal to 1"
+  - case: more failures than agents
+    change: {spec: {rollout: {maxFailures: 101%}}}
+    schema: "should match"
+  - case: a short soak
+    change: {spec: {rollout: {steps: [{agents: 100%, soak: 9s}]}}}
+    rule: "soak: must be Manual, or at least 10s in hours, minutes and seconds such as 1h30m"
+  - case: a soak in days
+    change: {spec: {rollout: {steps: [{agents: 100%, soak: 1d}]}}}
+    rule: "soak: must be Manual, or at least 10s in hours, minutes and seconds such as 1h30m"
+  - case: a short progress deadline
+    change: {spec: {rollout: {progressDeadline: 9s}}}
+    rule: "progressDeadline: must be at least 10s, in hours, minutes and seconds such as 1h30m"
+  - case: a revision that is not a hash
+    change: {spec: {revision: previous}}
+    rule: "revision: must be the first 10 hex digits of a hash in status.revisions"
   - case: a selector for all agents
     change: {spec: {selector: {matchAttributes: null}}}
   - case: a name of 63 characters

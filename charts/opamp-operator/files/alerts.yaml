@@ -14,6 +14,24 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: No replica is the leader, so edits and certificate renewals have no effect.
+  - alert: OpampRolloutStopped
+    expr: max by (namespace, fleet) (opamp_operator_fleet_ready{job="opamp-operator",reason=~"RolloutHalted|RolledBack|AgentsFailed"}) == 0
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: A change has failed on the agents of a fleet.
+  - alert: OpampRolloutIsSlow
+    expr: max by (namespace, fleet) (opamp_operator_rollout_step_age_seconds{job="opamp-operator"}) > 7200
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: A step of a rollout has taken more than two hours.
+  - alert: OpampAgentsAreUnhealthy
+    expr: max by (namespace, fleet) (opamp_operator_fleet_agents{job="opamp-operator",state="Unhealthy"}) / max by (namespace, fleet) (opamp_operator_fleet_agents{job="opamp-operator",state="Connected"}) > 0.05
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: More than 5 % of the connected agents of a fleet are unhealthy.
   - alert: OpampOperatorWatchIsStale
     expr: max by (namespace, pod) (opamp_operator_watch_age_seconds{job="opamp-operator"}) > 120
     for: 5m

@@ -23,5 +23,7 @@ spec:
     matchLabels: {{- include "opamp-operator.selectorLabels" . | nindent 6 }}
   endpoints:
   - port: admin
+    # The metrics of a fleet have the namespace of the fleet.
+    honorLabels: true
     interval: {{ .Values.prometheus.serviceMonitor.interval }}
 {{- end }}

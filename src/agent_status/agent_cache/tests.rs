@@ -127,7 +127,7 @@ async fn subscribers_receive_agent_changes_and_the_end_of_the_initial_list() {
 }
 
 /// Ten thousand summaries must use less than 13 MB. Each has a certificate and connection settings, and the total
-/// includes the allocator's overhead.
+/// includes the allocator's overhead. Each attribute adds 32 bytes, and its value if no other agent has it.
 #[test]
 fn agent_summary_stays_below_memory_limit() {
     const ALLOCATION: usize = 16;

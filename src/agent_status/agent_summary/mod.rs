@@ -1,34 +1,39 @@
 //! The summary of an Agent object that the cache stores.
 
+mod attributes;
 mod interner;
+pub mod progress;
 
 use std::{net::SocketAddr, sync::Arc};
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use kube::Resource;
-use opamp::{InstanceUid, offers::OfferHash, text::shorten};
+use opamp::{InstanceUid, offers::OfferHash};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub(super) use self::interner::Interner;
+pub use self::{
+    attributes::InternedAttributes,
+    progress::{FAILURE_LIMIT, OfferProgress},
+};
 use super::encoding::parse_hex;
 use crate::api::{
     agent::{
-        Access, Agent, AgentConnectionSettings, AgentStatus, AgentTransport, AssignedRevision, AttributesStatus,
-        CertificateStatus, ConnectionStatus, REVOCATION_FINALIZER, Reoffer,
+        Access, Agent, AgentConnectionSettings, AgentStatus, AgentTransport, CertificateStatus, ConnectionStatus,
+        REVOCATION_FINALIZER, Reoffer,
     },
     condition::{ConditionStatus, ConditionType, find},
     identity::Identity,
+    reasons::AgentReason,
+    rollout::AssignedRevision,
 };
-
-/// The maximum length in bytes of a stored error message. It is enough for the samples in a fleet's status, of which
-/// there are at most twenty.
-const FAILURE_LIMIT: usize = 500;
 
 /// A compact form of an Agent object. It uses little more than a kilobyte, including the certificate and the connection
 /// settings.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about an object, not the states of one thing")]
 pub struct AgentSummary {
     /// The agent's instance UID, which is also the object's name.
     pub uid: InstanceUid,
@@ -42,8 +47,8 @@ pub struct AgentSummary {
     pub generation: i64,
     /// When the object was created.
     pub created: Option<Timestamp>,
-    /// When the deletion was requested, if a finalizer delays it.
-    pub deleted: Option<Timestamp>,
+    /// Whether a finalizer delays the deletion of the object.
+    pub is_terminating: bool,
     /// The user's decision whether the agent is admitted.
     pub access: Option<Access>,
     /// The fleet that selects the agent now.
@@ -61,15 +66,17 @@ pub struct AgentSummary {
     /// Whether the agent is admitted, according to its status.
     pub acceptance: Option<Acceptance>,
     /// Whether a fleet selects the agent.
-    pub matched: Option<ConditionSummary>,
+    pub is_matched: bool,
     /// Whether the agent is connected. The retention period starts at `since`.
     pub connected: Option<ConditionSummary>,
     /// Whether the agent reports that it is healthy.
     pub healthy: Option<ConditionSummary>,
     /// Whether the agent uses the configuration that its fleet offers.
     pub config_applied: Option<ConditionSummary>,
-    /// The message of `ConfigApplied` while it is False.
-    pub failure: Option<Box<ConfigFailure>>,
+    /// What the agent has done with the offers of its revision.
+    pub progress: OfferProgress,
+    /// The agent's attributes, from which the leader computes its offers.
+    pub attributes: InternedAttributes,
     /// Whether the agent accepts remote configuration (capability `AcceptsRemoteConfig`).
     pub accepts_remote_config: bool,
     /// The configuration hash in the agent's last report.
@@ -92,15 +99,6 @@ pub struct AgentSummary {
     pub reoffer_requested: Option<Timestamp>,
     /// The last such request that was granted.
     pub reoffer_granted: Option<Timestamp>,
-}
-
-/// The reason why an agent does not use the configuration that its fleet offers.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct ConfigFailure {
-    /// The message of the condition, at most 500 bytes of it.
-    pub message: Box<str>,
-    /// The agent's `host.name`, which helps users to recognize the agent.
-    pub host: Option<Box<str>>,
 }
 
 /// Whether an agent is admitted.
@@ -201,6 +199,12 @@ pub struct RevisionSummary {
     pub fleet_uid: Arc<str>,
     /// The fleet's epoch when it assigned the revision.
     pub epoch: i64,
+    /// When the fleet assigned the revision, or when the agent last restarted with it.
+    pub undisturbed_since: Timestamp,
+    /// Whether the agent was unhealthy before it got the revision.
+    pub was_unhealthy: bool,
+    /// The number of recent restarts with the revision.
+    pub restarts: i32,
 }
 
 impl AgentSummary {
@@ -208,6 +212,19 @@ impl AgentSummary {
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.connected.as_ref().is_some_and(|condition| condition.status == ConditionStatus::True)
+    }
+
+    /// Returns whether the agent has announced its disconnect.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.connected.as_ref().is_some_and(|it| *it.reason == *AgentReason::AgentDisconnected.declaration().name)
+    }
+
+    /// Returns whether the agent has lost its connection within this period, and so will probably return.
+    #[must_use]
+    pub fn is_reconnecting(&self, period: SignedDuration, now: Timestamp) -> bool {
+        let lost = self.connected.as_ref().filter(|_| !self.is_connected() && !self.has_left());
+        lost.is_some_and(|lost| now.duration_since(lost.since) < period)
     }
 
     /// Returns whether no fleet has ever selected the agent.
@@ -266,8 +283,11 @@ impl ConnectionSummary {
 }
 
 impl RevisionSummary {
-    fn new(AssignedRevision { hash, fleet_uid, epoch }: AssignedRevision, interner: &mut Interner) -> Self {
-        Self { hash: interner.intern(&hash), fleet_uid: interner.intern(&fleet_uid), epoch }
+    fn new(revision: AssignedRevision, interner: &mut Interner) -> Self {
+        let AssignedRevision { hash, fleet_uid, epoch, since, was_unhealthy, restarts, restarted_at } = revision;
+        let (hash, fleet_uid) = (interner.intern(&hash), interner.intern(&fleet_uid));
+        let undisturbed_since = restarted_at.or(since).map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+        Self { hash, fleet_uid, epoch, undisturbed_since, was_unhealthy, restarts }
     }
 }
 
@@ -295,18 +315,20 @@ impl From<CertificateStatus> for CertificateSummary {
 /// Returns the summary of an object. `None` if its name is not an instance UID; only a user can create such an object.
 pub(super) fn summarise(agent: ObservedAgent, interner: &mut Interner) -> Option<AgentSummary> {
     let ObservedAgent { metadata, spec, status } = agent;
+    let progress = OfferProgress::of(&status);
     let (connection, remote_config) = (status.connection.as_ref(), status.remote_config.unwrap_or_default());
     let has_capability = |name: &str| status.capabilities.iter().any(|capability| capability == name);
     let mut condition = |kind| summarise_condition(&status.conditions, kind, interner);
     Some(AgentSummary {
         uid: instance_uid_from_name(&metadata)?,
-        matched: condition(ConditionType::Matched),
+        is_matched: condition(ConditionType::Matched).is_some_and(|it| it.status == ConditionStatus::True),
         connected: condition(ConditionType::Connected),
         healthy: condition(ConditionType::Healthy),
         config_applied: condition(ConditionType::ConfigApplied),
         acceptance: acceptance(&status.conditions),
         accepted_since: find(&status.conditions, ConditionType::Accepted).map(|found| found.last_transition_time.0),
-        failure: failure(&status.conditions, status.attributes.unwrap_or_default()),
+        progress,
+        attributes: InternedAttributes::new(status.attributes.unwrap_or_default(), interner),
         accepts_remote_config: has_capability("AcceptsRemoteConfig"),
         accepts_connection_settings: has_capability("AcceptsOpAMPConnectionSettings"),
         namespace: interner.intern(metadata.namespace.as_deref().unwrap_or_default()),
@@ -314,7 +336,7 @@ pub(super) fn summarise(agent: ObservedAgent, interner: &mut Interner) -> Option
         resource_version: metadata.resource_version.unwrap_or_default().into(),
         generation: metadata.generation.unwrap_or_default(),
         created: metadata.creation_timestamp.map(|time| time.0),
-        deleted: metadata.deletion_timestamp.map(|time| time.0),
+        is_terminating: metadata.deletion_timestamp.is_some(),
         is_held_for_revocation: metadata.finalizers.iter().flatten().any(|finalizer| finalizer == REVOCATION_FINALIZER),
         // An unknown value denies the agent, because a newer version may use it to restrict access.
         access: (!spec.access.is_null()).then(|| Access::deserialize(&spec.access).unwrap_or(Access::Denied)),
@@ -378,15 +400,6 @@ fn verdict(condition: &Condition) -> ConditionStatus {
         "False" => ConditionStatus::False,
         _ => ConditionStatus::Unknown,
     }
-}
-
-fn failure(conditions: &[Condition], attributes: AttributesStatus) -> Option<Box<ConfigFailure>> {
-    let condition =
-        find(conditions, ConditionType::ConfigApplied).filter(|it| verdict(it) == ConditionStatus::False)?;
-    let message = Some(shorten(&condition.message, FAILURE_LIMIT)).filter(|message| !message.is_empty())?.into();
-    let AttributesStatus { mut identifying, mut non_identifying } = attributes;
-    let host = identifying.remove("host.name").or_else(|| non_identifying.remove("host.name")).map(Into::into);
-    Some(Box::new(ConfigFailure { message, host }))
 }
 
 #[cfg(test)]

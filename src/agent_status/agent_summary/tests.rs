@@ -1,6 +1,6 @@
 use serde_json::{Value, json};
 
-use super::*;
+use super::{progress::RefusedOffer, *};
 
 pub(in crate::agent_status) const UID: &str = "01900000-0000-7000-8000-000000000001";
 
@@ -68,8 +68,10 @@ fn agent_summary_contains_all_required_status_fields() {
     assert_eq!(summary.last_reported.as_deref(), Some(&[0xaa, 2][..]));
     assert_eq!(summary.failed.as_deref(), Some(&[0xaa, 3][..]));
     assert_eq!(summary.effective_config.as_deref(), Some("opamp-effective-1"));
-    let failure = ConfigFailure { message: "no such exporter".into(), host: Some("web-1".into()) };
-    assert_eq!(summary.failure.as_deref(), Some(&failure));
+    let at = Some(time("2026-11-29T12:35:00Z"));
+    let refusal = RefusedOffer { reason: "ConfigFailed", message: "no such exporter".into(), at };
+    assert_eq!(summary.progress, OfferProgress::Refused(Box::new(refusal)));
+    assert_eq!(summary.attributes.to_attributes().non_identifying.get("host.name"), Some("web-1"));
     assert_eq!(summary.reoffer_requested, Some(time("2026-11-29T14:00:00Z")));
     assert_eq!(summary.reoffer_granted, Some(time("2026-11-29T13:00:00Z")));
     assert_eq!(summary.healthy, None);

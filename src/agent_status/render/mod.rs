@@ -5,6 +5,7 @@
 //! stored completely, up to the limits that apply on receipt, because they select the fleet after a restart.
 
 mod connection_status;
+mod revision;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -17,7 +18,7 @@ use opamp::{
 
 use self::connection_status::{certificate, connection_settings};
 use super::{
-    agent_view::{AgentView, EffectiveConfigTextView, EffectiveConfigView, FleetOfferView, FleetView, LivenessView},
+    agent_view::{AgentView, EffectiveConfigTextView, EffectiveConfigView, FleetOfferView, LivenessView},
     conditions::desired_conditions,
     from_status,
 };
@@ -25,9 +26,8 @@ use crate::{
     agent_status::encoding,
     api::{
         agent::{
-            AgentRemoteConfig, AgentStatus, AssignedRevision, AttributesStatus, AvailableComponentsStatus,
-            ConnectionStatus, EffectiveConfigStatus, FailedConfigStatus, HealthStatus, Reoffer, SecretName,
-            UnhealthyComponentStatus,
+            AgentRemoteConfig, AgentStatus, AttributesStatus, AvailableComponentsStatus, ConnectionStatus,
+            EffectiveConfigStatus, FailedConfigStatus, HealthStatus, Reoffer, SecretName, UnhealthyComponentStatus,
         },
         condition::{ConditionStatus, ConditionType, merge},
     },
@@ -71,7 +71,7 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
         fleet: view.fleet().map(|fleet| fleet.name.clone()),
         last_fleet: if view.fleet().is_some() { None } else { previous.fleet_or_last() },
         connection: Some(connection(view, context)),
-        revision: view.fleet().and_then(revision).or_else(|| previous.revision.clone()),
+        revision: revision::revision(view, previous, context.now),
         attributes: record.description.as_ref().map(attributes).or_else(|| previous.attributes.clone()),
         capabilities: record.capabilities.names(),
         health: (record.health.as_ref().map(health))
@@ -102,16 +102,6 @@ fn connection(view: &AgentView, context: RenderContext<'_>) -> ConnectionStatus 
         method: connection.identity.method().into(),
         identity: connection.identity.to_string(),
         remote_address: connection.remote_address.to_string(),
-    }
-}
-
-/// Returns the revision that the fleet offers. `None` if there is no offer; the status then keeps the previous one.
-fn revision(fleet: &FleetView) -> Option<AssignedRevision> {
-    match &fleet.offer {
-        FleetOfferView::NoRevision => None,
-        FleetOfferView::Offer { revision, .. } | FleetOfferView::TemplateFailed { revision, .. } => {
-            Some(revision.clone())
-        }
     }
 }
 

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     agent_status::{
-        agent_view::{AssignmentView, ConnectionSettingsView, UnmatchedCause},
+        agent_view::{AssignmentView, ConnectionSettingsView, FleetView, UnmatchedCause},
         from_status::record_from_status,
         merge_patch::difference,
     },

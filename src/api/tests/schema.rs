@@ -10,6 +10,9 @@ use crate::api::{
 /// Fields that can never need a third value, with the reason.
 const BOOLEANS: &[(&str, &str)] = &[
     ("Agent.status.health.healthy", "OpAMP's ComponentHealth.healthy; not reported means no health at all"),
+    ("Agent.status.revision.wasUnhealthy", "the rollout either considers the health or ignores it"),
+    ("AgentFleet.spec.rollout.paused", "the field of this name in a Deployment"),
+    ("AgentFleet.status.rollout.atOnce", "a rollout either uses the steps or skips them"),
     ("ConnectionSettings.spec.opamp.tls.insecureSkipVerify", "OpAMP's field of this name"),
 ];
 

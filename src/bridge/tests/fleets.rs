@@ -85,8 +85,13 @@ impl FleetEntry {
             Offering::Revisions(revisions) => revisions.epoch + 1,
             Offering::NoRevision | Offering::NotLoaded => 1,
         };
-        let revisions =
-            Revisions { current: Some(Arc::clone(&loaded)), update: Some(loaded), threshold: Threshold::All, epoch };
+        let revisions = Revisions {
+            current: Some(Arc::clone(&loaded)),
+            update: Some(loaded),
+            threshold: Threshold::All,
+            epoch,
+            attempt: None,
+        };
         Self { offering: Offering::Revisions(revisions), ..self }
     }
 

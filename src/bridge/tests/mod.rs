@@ -18,6 +18,7 @@ mod moves;
 mod offers;
 mod reoffer;
 mod requests;
+mod rollouts;
 mod secrets;
 mod session_limits;
 mod settings;

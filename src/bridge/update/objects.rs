@@ -50,11 +50,25 @@ impl AgentUpdate<'_> {
             state.session.reoffer();
             self.needs_push = true;
         }
+        if is_ours {
+            self.reoffer_in_new_attempt(previous.as_deref(), object);
+        }
         // A new object has generation 1.
         if object.generation != previous.as_ref().map_or(1, |previous| previous.generation) {
             self.write(Urgency::Configuration);
         } else if !is_ours && object.connection != previous.and_then(|previous| previous.connection.clone()) {
             self.write(Urgency::Other);
+        }
+    }
+
+    /// Offers once more what failed before this attempt of a rollout, as soon as the status shows the attempt.
+    fn reoffer_in_new_attempt(&mut self, previous: Option<&AgentSummary>, object: &AgentSummary) {
+        let before = previous.and_then(|previous| previous.revision.as_ref()).map(|it| (&it.fleet_uid, it.epoch));
+        if let Some(revision) = object.revision.as_ref().filter(|it| Some((&it.fleet_uid, it.epoch)) != before)
+            && let Some(attempt) = self.state.fleet().and_then(|fleet| fleet.attempt_of(&revision.hash))
+        {
+            let (started_at, offer) = (attempt.started_at, self.state.offer());
+            self.needs_push |= self.state.session.reoffer_failed_before(started_at, &offer);
         }
     }
 

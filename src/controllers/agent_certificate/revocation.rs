@@ -38,7 +38,7 @@ pub(super) fn plan_without_ca(observed: &ObservedCertificates) -> CertificatePla
 
 /// Returns whether a revoked Agent can get the finalizer. The API server rejects it once the deletion has started.
 fn lacks_finalizer(observed: &ObservedCertificates) -> bool {
-    observed.is_revoked && observed.object.as_ref().is_some_and(|it| it.deleted.is_none() && !it.is_held_for_revocation)
+    observed.is_revoked && observed.object.as_ref().is_some_and(|it| !it.is_terminating && !it.is_held_for_revocation)
 }
 
 /// Compares revoked agents with a revocation list.

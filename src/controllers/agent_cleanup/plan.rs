@@ -123,7 +123,7 @@ impl CleanupPlanner {
             self.needs_matching.retain(|agent| disconnected.contains(agent));
         }
         let mut tasks = Vec::new();
-        for agent in agents.iter().filter(|agent| agent.deleted.is_none()) {
+        for agent in agents.iter().filter(|agent| !agent.is_terminating) {
             let needs_matching = || self.needs_matching.contains(&key(agent));
             let is_outdated = is_disconnected(agent) && (has_unapplied_decision(agent) || needs_matching());
             let is_orphaned = agent.is_connected() && owner(agent).is_some_and(|owner| gone_replicas.contains(&owner));

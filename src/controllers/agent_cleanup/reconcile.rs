@@ -88,8 +88,13 @@ fn plan_round(planner: &mut CleanupPlanner, liveness: &mut ReplicaLiveness, cont
 fn retention_period(agent: &AgentSummary, objects: usize, context: &LeaderContext) -> RetentionPeriod {
     let name = agent.fleet.as_ref().or(agent.last_fleet.as_ref());
     let fleet = name.and_then(|name| context.fleets.store.get(&ObjectRef::new(name).within(&agent.namespace)));
+    // An update may have disconnected the agent. The rollout and the user who investigates it need the object.
+    let status = fleet.as_ref().and_then(|fleet| fleet.status.as_ref());
+    let update =
+        status.and_then(|it| it.update_revision.as_deref().filter(|_| it.update_revision != it.current_revision));
+    let has_update = agent.revision.as_ref().is_some_and(|revision| Some(&*revision.hash) == update);
     let period = fleet.map_or_else(|| Retention::default().period(), |fleet| fleet.spec.retention.period());
-    let period = period.map_or(RetentionPeriod::Always, RetentionPeriod::For);
+    let period = period.filter(|_| !has_update).map_or(RetentionPeriod::Always, RetentionPeriod::For);
     if is_near_limit(objects, context.replica.max_agents) { shortened_near_limit(agent, period) } else { period }
 }
 

@@ -8,11 +8,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::{
-    agent_status::agent_summary::{AgentSummary, ConditionSummary},
+    agent_status::agent_summary::{AgentSummary, ConditionSummary, OfferProgress},
     api::{
         agent_fleet::{AgentCounts, AgentFailure},
         condition::ConditionStatus,
-        reasons::AgentReason,
     },
     fleets::fleet::RevisionReferences,
     kubernetes::ObjectKey,
@@ -32,9 +31,8 @@ pub struct FleetCounters {
     pub counts: AgentCounts,
     /// The first failures, ordered by the name of the Agent, so that each count selects the same ones.
     pub failures: Vec<AgentFailure>,
-    /// The number of members whose answer is missing. Only members that were connected within the last minute, and that
-    /// can apply and report a configuration, are expected to answer.
-    pub unanswered: i64,
+    /// The number of members that could refuse an offer: they accept offers, and were connected within the last minute.
+    pub present: i64,
 }
 
 impl FleetCounters {
@@ -45,45 +43,44 @@ impl FleetCounters {
         if agent.is_connected() {
             counts.connected += 1;
             counts.healthy += i64::from(is_true(agent.healthy.as_ref()));
+            let is_unhealthy = agent.healthy.as_ref().is_some_and(|health| health.status == ConditionStatus::False);
+            *counts.unhealthy.get_or_insert_default() += i64::from(is_unhealthy);
         }
         // Members that wait for a user's approval are offered nothing that they could answer.
         if agent.is_pending() {
             *counts.pending_approval.get_or_insert_default() += 1;
             return;
         }
-        if !agent.accepts_remote_config {
-            counts.unsupported += 1;
+        counts.unsupported += i64::from(!agent.accepts_remote_config);
+        if !agent.accepts_remote_config && !agent.accepts_connection_settings {
             return;
         }
         let reported = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == *fleet_uid);
         let is_comparable = reported.zip(offered).is_some_and(|(reported, offered)| *reported.hash == **offered);
         let has_applied = is_comparable && is_true(agent.config_applied.as_ref());
-        let returns = |connected: &ConditionSummary| {
-            *connected.reason != *AgentReason::AgentDisconnected.declaration().name
-                && now.duration_since(connected.since) < RECONNECT_GRACE_PERIOD
-        };
-        let is_present = agent.is_connected() || agent.connected.as_ref().is_some_and(returns);
-        let failure = failure_reason(agent).filter(|_| is_comparable && is_present);
-        if is_present && !never_reports(agent) {
-            self.unanswered += i64::from(!has_applied && failure.is_none());
-        }
+        let is_present = agent.is_connected() || agent.is_reconnecting(RECONNECT_GRACE_PERIOD, now);
+        self.present += i64::from(is_present);
         counts.up_to_date += i64::from(has_applied);
-        if let Some(reason) = failure {
+        if is_comparable
+            && is_present
+            && let OfferProgress::Refused(refusal) = &agent.progress
+        {
             counts.failed += 1;
-            if self.failures.len() < MAX_FAILURES {
-                self.failures.push(agent_failure(agent, reason));
-            }
+            add_failure(&mut self.failures, agent, refusal.reason, &refusal.message);
         }
     }
 }
 
-fn agent_failure(agent: &AgentSummary, reason: &str) -> AgentFailure {
-    let details = agent.failure.as_deref();
-    AgentFailure {
-        agent: agent.uid.to_string(),
-        host: details.and_then(|failure| failure.host.as_deref()).map(Into::into),
-        reason: reason.into(),
-        message: details.map(|failure| failure.message.to_string()).unwrap_or_default(),
+/// Adds an example to `status.failures`, unless the list is full.
+pub fn add_failure(failures: &mut Vec<AgentFailure>, agent: &AgentSummary, reason: &str, message: &str) {
+    if failures.len() < MAX_FAILURES {
+        let host = agent.attributes.get("host.name").map(Into::into);
+        failures.push(AgentFailure {
+            agent: agent.uid.to_string(),
+            host,
+            reason: reason.into(),
+            message: message.into(),
+        });
     }
 }
 
@@ -93,7 +90,7 @@ pub type FleetMembers = BTreeMap<ObjectKey, Vec<Arc<AgentSummary>>>;
 /// Finds the members of all fleets. `agents` are ordered by UID.
 pub fn group_by_fleet(agents: Vec<Arc<AgentSummary>>) -> FleetMembers {
     let mut members = FleetMembers::new();
-    for agent in agents.into_iter().filter(|agent| is_true(agent.matched.as_ref())) {
+    for agent in agents.into_iter().filter(|agent| agent.is_matched) {
         if let Some(fleet) = &agent.fleet {
             members.entry(ObjectKey::new(&*agent.namespace, &**fleet)).or_default().push(agent);
         }
@@ -109,30 +106,16 @@ pub fn count(
     now: Timestamp,
 ) -> FleetCounters {
     let mut counters = FleetCounters::default();
-    counters.counts.pending_approval = Some(0);
+    (counters.counts.pending_approval, counters.counts.unhealthy) = (Some(0), Some(0));
     for agent in members {
-        counters.add(agent, fleet_uid, offered.for_agent(&agent.uid, fleet_uid, String::clone), now);
+        let revision = offered.for_agent(&agent.uid, |key| agent.attributes.get(key), fleet_uid, String::clone);
+        counters.add(agent, fleet_uid, revision, now);
     }
     counters
 }
 
 fn is_true(condition: Option<&ConditionSummary>) -> bool {
     condition.is_some_and(|condition| condition.status == ConditionStatus::True)
-}
-
-/// Returns whether an agent never reports the result of its configuration.
-fn never_reports(agent: &AgentSummary) -> bool {
-    let name = AgentReason::ReportUnsupported.declaration().name;
-    agent.config_applied.as_ref().is_some_and(|applied| *applied.reason == *name)
-}
-
-/// Returns why an agent failed to apply its configuration. An agent that is still applying it has not failed.
-fn failure_reason(agent: &AgentSummary) -> Option<&'static str> {
-    let applied = agent.config_applied.as_ref().filter(|applied| applied.status == ConditionStatus::False)?;
-    [AgentReason::ConfigFailed, AgentReason::TemplateFailed]
-        .map(|reason| reason.declaration().name)
-        .into_iter()
-        .find(|name| **name == *applied.reason)
 }
 
 #[cfg(test)]
@@ -174,7 +157,7 @@ pub mod tests {
 
     fn counters(agents: Vec<Value>) -> FleetCounters {
         let (current, update) = (Some("3f9a1c2b07".into()), Some("77aa0e1944".into()));
-        let offered = RevisionReferences { current, update, threshold: Threshold::All, epoch: 2 };
+        let offered = RevisionReferences { current, update, threshold: Threshold::All, epoch: 2, attempt: None };
         let mut members = group_by_fleet(AgentCache::with_agents(agents).all());
         count(&members.remove(&ObjectKey::new("telemetry", "edge")).unwrap_or_default(), "edge-uid", &offered, NOW)
     }
@@ -215,25 +198,7 @@ pub mod tests {
     }
 
     #[test]
-    fn fleet_counters_count_connected_agents_without_a_config_result() {
-        let mut older = member(1);
-        older["status"]["revision"]["hash"] = "3f9a1c2b07".into();
-        let mut incapable = member(1);
-        incapable["status"]["capabilities"] = json!([]);
-        for (case, agent, expected) in [
-            ("has applied it", member(1), 0),
-            ("has refused it", with(member(1), 2, "False", "ConfigFailed"), 0),
-            ("its template fails", with(member(1), 2, "False", "TemplateFailed"), 0),
-            ("has not answered", with(member(1), 2, "False", "Pending"), 1),
-            ("applies it", with(member(1), 2, "False", "Applying"), 1),
-            ("reports the previous revision", older, 1),
-            ("is disconnected", with(with(member(1), 1, "False", "ConnectionClosed"), 2, "False", "Pending"), 0),
-            ("never reports", with(member(1), 2, "Unknown", "ReportUnsupported"), 0),
-            ("takes no configuration", incapable, 0),
-        ] {
-            let counters = counters(vec![agent]);
-            assert_eq!(counters.unanswered, expected, "{case}");
-        }
+    fn refusals_count_only_while_the_agent_is_expected_to_be_connected() {
         let mut returning = with(with(member(1), 1, "False", "ConnectionClosed"), 2, "False", "ConfigFailed");
         assert_eq!(counters(vec![returning.clone()]).counts.failed, 0, "a disconnected agent is not counted");
         returning["status"]["conditions"][1]["lastTransitionTime"] = "2026-11-29T12:00:01Z".into();

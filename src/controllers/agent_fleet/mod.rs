@@ -1,9 +1,10 @@
 //! The controller of fleets. It runs on the leader only.
 //!
 //! [`reconcile`] observes the inputs and writes. The other modules are pure. [`plan`] takes a fleet, its compiled inputs
-//! and its members, and returns what to write. [`fleet_counters`] counts the members, and [`rollout`] decides whether
-//! they have answered the offered revision. [`credentials`] plans which credentials to store for them.
+//! and its members, and returns what to write. [`fleet_counters`] counts the members, and [`rollout`] decides which of the
+//! [`concerned_agents`] get a new revision. [`credentials`] plans which credentials to store for them.
 
+pub mod concerned_agents;
 pub mod credentials;
 mod enrollment_faults;
 pub mod fleet_counters;

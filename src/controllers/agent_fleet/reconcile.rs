@@ -1,23 +1,24 @@
 //! Reconciles fleets: observes their inputs and members, plans the changes, and writes them.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, panic::resume_unwind, sync::Arc, time::Duration};
 
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, ResourceExt as _, api::PostParams, runtime::controller::Action};
-use tokio::time::sleep;
+use tokio::{task::spawn_blocking, time::sleep};
 use tokio_stream::wrappers::WatchStream;
 
 use super::{
+    concerned_agents::{ConcernedAgent, RevisionComparison},
     credentials::{self, CredentialsPlan, CredentialsSecretChange, ObservedCredentials, StoredCredentials},
     enrollment_faults::{client_ca_fault, issuer_fault},
     fleet_counters::group_by_fleet,
     plan::{AgentFleetPlan, ObservedFleetState, plan},
-    rollout,
 };
 use crate::{
-    api::{FIELD_MANAGER, agent_fleet::AgentFleet, reasons::FleetReason},
+    agent_status::agent_summary::AgentSummary,
+    api::{FIELD_MANAGER, agent_fleet::AgentFleet, reasons::FleetReason, rollout::RolloutPhase},
     controllers::{
         apply::{delete, update_status},
         context::{Context, LeaderContext},
@@ -38,13 +39,16 @@ use crate::{
 
 /// Minimum time between two passes over all Agents.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
+/// The same during a rollout, which must stop within 2 s of an agent's report.
+const ROLLOUT_MEMBERS_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before the operator tries again to store a Secret that the API server has refused.
 const STORAGE_RETRY: Duration = Duration::from_secs(30);
 const NAME_TAKEN: &str = "it exists, but its content is not from the operator; delete it";
 
 /// Runs the controller until the future is dropped.
 pub async fn run(context: &Arc<LeaderContext>) {
-    let (replica, store) = (&context.replica, context.fleets.store.clone());
+    let (replica, store) = (&context.replica, Arc::new(context.fleets.store.clone()));
+    replica.metrics.fleets.export(&store);
     let client_cas = WatchStream::new(replica.unusable_cas.clone()).map(drop);
     let issuers = WatchStream::new(replica.certificates.faults.subscribe()).map(drop);
     let offers = WatchStream::new(replica.fleet_cache.generation()).map(drop);
@@ -59,7 +63,10 @@ fn update_members(context: Arc<LeaderContext>) -> impl Stream<Item = Vec<ObjectK
         let members = Arc::new(group_by_fleet(context.replica.agents.all()));
         let previous = context.members.swap(Arc::clone(&members));
         let changed = members.keys().chain(previous.keys()).filter(|fleet| members.get(fleet) != previous.get(fleet));
-        stream::iter([changed.cloned().collect()]).chain(stream::once(sleep(MEMBERS_INTERVAL)).map(|()| Vec::new()))
+        context.comparisons.lock().retain(|fleet, _| members.contains_key(fleet));
+        let rolling = context.fleets.store.find(|fleet| fleet.rollout_phase() == RolloutPhase::Progressing);
+        let interval = if rolling.is_some() { ROLLOUT_MEMBERS_INTERVAL } else { MEMBERS_INTERVAL };
+        stream::iter([changed.cloned().collect()]).chain(stream::once(sleep(interval)).map(|()| Vec::new()))
     })
 }
 
@@ -76,28 +83,57 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
     let (key, replica, now) = (&inputs.object, &context.replica, Timestamp::now());
     let members = context.members.load_full();
+    let members = members.get(key).map_or(&[][..], Vec::as_slice);
+    let concerned = concerned_agents(&fleet, &offer, members, &context).await;
     let observed = ObservedFleetState {
         inputs: &revision,
         credentials: &credentials,
         stored: &stored_revisions(&fleet, &revision, &offer, &context),
-        members: members.get(key).map_or(&[], Vec::as_slice),
+        members,
+        concerned: concerned.as_deref(),
+        leading_since: context.leading_since,
         reached_object_limit: Some(replica.max_agents).filter(|limit| replica.agents.total() >= *limit),
         enrollment: &enrollment_faults(&fleet, &revision, &offer, &context),
         policy: &replica.policy,
     };
-    let plan = plan(&fleet, &observed, now);
+    let (plan, deadline) = plan(&fleet, &observed, now);
     if plan == AgentFleetPlan::default() {
         context.fleets.mark_reported(&fleet);
-        let delay = fleet.status.as_ref().and_then(|status| rollout::time_to_deadline(status, now));
+        let delay = deadline.and_then(|deadline| Duration::try_from(deadline.duration_since(now)).ok());
         return Ok(Action::requeue(delay.unwrap_or(RESYNC_INTERVAL).min(RESYNC_INTERVAL)));
     }
-    let result = apply(&fleet, plan, &context).await;
+    finish(&fleet, apply(&fleet, plan, &context).await, &context)
+}
+
+fn finish(fleet: &AgentFleet, result: Result<(), ReconcileError>, context: &LeaderContext) -> ReconcileResult {
     // Until the next attempt, treat the fleet like one with invalid inputs: it offers its last revision, and says why.
     if let Err(error @ ReconcileError::NotStored(..)) = &result {
         let failed = Err(vec![(FleetReason::StorageFailed, error.to_string())]);
-        context.fleets.set_result(key, Arc::new(failed), Some(STORAGE_RETRY));
+        context.fleets.set_result(&ObjectKey::of(fleet), Arc::new(failed), Some(STORAGE_RETRY));
     }
-    context.fleets.finish_write(&fleet, result)
+    context.fleets.finish_write(fleet, result)
+}
+
+/// Returns the members whose offer differs between the revisions in the status, if this replica has loaded both.
+async fn concerned_agents(
+    fleet: &AgentFleet,
+    offer: &ObservedOffer,
+    members: &[Arc<AgentSummary>],
+    context: &LeaderContext,
+) -> Option<Vec<ConcernedAgent>> {
+    let known = context.comparisons.lock().remove(&ObjectKey::of(fleet));
+    let status =
+        fleet.status.as_ref().filter(|_| offer.is_complete && fleet.rollout_phase() != RolloutPhase::Completed)?;
+    let loaded = |hash: &Option<String>| offer.revisions.iter().find(|it| Some(it.hash().short()) == *hash).cloned();
+    let (current, update) = (loaded(&status.current_revision), loaded(&status.update_revision)?);
+    let new = RevisionComparison::new(current, update, context.replica.policy.secrets);
+    let mut comparison = known.filter(|known| known.has_same_revisions(&new)).unwrap_or(new);
+    let (members, uid) = (members.to_vec(), fleet.uid()?);
+    // Templates may take seconds for all members.
+    let result = spawn_blocking(move || (comparison.concerned(&members, &uid), comparison)).await;
+    let (concerned, comparison) = result.unwrap_or_else(|panic| resume_unwind(Box::new(panic)));
+    context.comparisons.lock().insert(ObjectKey::of(fleet), comparison);
+    Some(concerned)
 }
 
 /// What a fleet offers now.

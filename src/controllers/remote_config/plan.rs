@@ -12,7 +12,7 @@ use crate::{
         remote_config::{RemoteConfig, RemoteConfigResourceStatus},
     },
     controllers::{
-        agent_fleet::rollout::RolloutVerdict,
+        agent_fleet::rollout::readiness::RolloutVerdict,
         status_update::{MAX_LISTED_FLEETS, StatusUpdate, transition},
     },
     revisions::Inspection,

@@ -9,7 +9,7 @@ use super::plan::{InspectionSummary, UsingFleet, plan};
 use crate::{
     api::{agent_fleet::AgentFleet, remote_config::RemoteConfig},
     controllers::{
-        agent_fleet::rollout::RolloutVerdict,
+        agent_fleet::rollout::readiness::RolloutVerdict,
         context::LeaderContext,
         inputs::InputSnapshot,
         runtime::{RESYNC_INTERVAL, ReconcileResult},

@@ -2,6 +2,7 @@
 
 mod api_server;
 mod remote_configs;
+mod rollouts;
 mod runtime;
 mod settings;
 

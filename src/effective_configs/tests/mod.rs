@@ -50,6 +50,7 @@ pub(super) fn fleet_with_secret(content: &'static str) -> FleetEntry {
     let revision = Revision { entries: vec![entry], ..Revision::default() };
     let loaded = Arc::new(LoadedRevision::new(revision.hash(), revision));
     fleet_offering(Offering::Revisions(Revisions {
+        attempt: None,
         current: Some(Arc::clone(&loaded)),
         update: Some(loaded),
         threshold: Threshold::All,

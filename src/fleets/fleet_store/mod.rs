@@ -224,12 +224,16 @@ impl StoredFleet {
             None => Some(None),
             Some(hash) => self.loaded.get(hash).cloned().map(Some),
         };
-        let RevisionReferences { current, update, threshold, epoch } = &self.referenced;
+        let RevisionReferences { current, update, threshold, epoch, attempt } = &self.referenced;
         let offering = match (loaded(current), loaded(update)) {
             (Some(None), Some(None)) => Offering::NoRevision,
-            (Some(current), Some(update)) => {
-                Offering::Revisions(Revisions { current, update, threshold: *threshold, epoch: *epoch })
-            }
+            (Some(current), Some(update)) => Offering::Revisions(Revisions {
+                current,
+                update,
+                threshold: *threshold,
+                epoch: *epoch,
+                attempt: attempt.clone(),
+            }),
             (None, _) | (_, None) => match &self.entry.offering {
                 previous @ Offering::Revisions(_) => previous.clone(),
                 Offering::NoRevision | Offering::NotLoaded => Offering::NotLoaded,

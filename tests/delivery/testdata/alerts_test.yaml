@@ -134,3 +134,40 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, namespace: opamp-system, pod: a}
       exp_annotations: {summary: "The status of more than 1,000 agents waits to be written."}
+- interval: 1m
+  input_series:
+  - series: opamp_operator_fleet_ready{job="opamp-operator",namespace="telemetry",fleet="edge",reason="RollingOut"}
+    values: "0x19 stale"
+  - series: opamp_operator_fleet_ready{job="opamp-operator",namespace="telemetry",fleet="edge",reason="RolledBack"}
+    values: "_x20 0x20"
+  alert_rule_test:
+  - {alertname: OpampRolloutStopped, eval_time: 19m, exp_alerts: []}
+  - alertname: OpampRolloutStopped
+    eval_time: 22m
+    exp_alerts:
+    - exp_labels: {severity: warning, namespace: telemetry, fleet: edge}
+      exp_annotations: {summary: "A change has failed on the agents of a fleet."}
+- interval: 1m
+  input_series:
+  - series: opamp_operator_rollout_step_age_seconds{job="opamp-operator",namespace="telemetry",fleet="edge"}
+    values: "0+60x130"
+  alert_rule_test:
+  - {alertname: OpampRolloutIsSlow, eval_time: 120m, exp_alerts: []}
+  - alertname: OpampRolloutIsSlow
+    eval_time: 123m
+    exp_alerts:
+    - exp_labels: {severity: warning, namespace: telemetry, fleet: edge}
+      exp_annotations: {summary: "A step of a rollout has taken more than two hours."}
+- interval: 1m
+  input_series:
+  - series: opamp_operator_fleet_agents{job="opamp-operator",namespace="telemetry",fleet="edge",state="Connected"}
+    values: "100x40"
+  - series: opamp_operator_fleet_agents{job="opamp-operator",namespace="telemetry",fleet="edge",state="Unhealthy"}
+    values: "5x19 6x20"
+  alert_rule_test:
+  - {alertname: OpampAgentsAreUnhealthy, eval_time: 29m, exp_alerts: []}
+  - alertname: OpampAgentsAreUnhealthy
+    eval_time: 31m
+    exp_alerts:
+    - exp_labels: {severity: warning, namespace: telemetry, fleet: edge}
+      exp_annotations: {summary: "More than 5 % of the connected agents of a fleet are unhealthy."}

@@ -55,6 +55,7 @@ impl World {
                 "apiVersion": "opamp.dev/v1alpha1", "kind": "AgentFleet", "metadata": {"name": "other"},
                 "spec": {
                     "selector": {"matchAttributes": {"service.name": "other"}},
+                    "rollout": crate::harness::resources::all_at_once(),
                     "enrollment": {"methods": ["EnrollmentToken"]},
                 },
             }),

@@ -42,6 +42,11 @@ spec:
       jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
+    - description: The revision that the fleet offers to the agent.
+      jsonPath: .status.revision.hash
+      name: Revision
+      priority: 1
+      type: string
     - description: The user's decision whether the agent is admitted.
       jsonPath: .spec.access
       name: Access
@@ -570,7 +575,9 @@ spec:
                 description: The fleet's revision that determines what the agent is offered.
                 properties:
                   epoch:
-                    description: The `status.rollout.epoch` of the fleet when it assigned the revision.
+                    description: |-
+                      The `status.rollout.epoch` of the fleet when it assigned the revision.
+                      A new attempt assigns the same revision again.
                     format: int64
                     minimum: 0
                     type: integer
@@ -582,6 +589,27 @@ spec:
                     description: The first 10 hex digits of the revision's hash.
                     maxLength: 64
                     type: string
+                  restartedAt:
+                    description: When the operator noticed the last of these restarts.
+                    format: date-time
+                    type: string
+                  restarts:
+                    description: |-
+                      How often `health.startedAt` has changed since the agent applied the
+                      revision. After 10 minutes without a restart, the next one counts as the
+                      first. In a rollout, an agent with two restarts has failed.
+                    format: int32
+                    minimum: 0
+                    type: integer
+                  since:
+                    description: When the fleet assigned the revision.
+                    format: date-time
+                    type: string
+                  wasUnhealthy:
+                    description: |-
+                      True if the agent was unhealthy before it got the revision. The rollout
+                      then ignores its health.
+                    type: boolean
                 required:
                 - epoch
                 - fleetUID

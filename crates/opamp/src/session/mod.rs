@@ -39,6 +39,8 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
+
 use self::{
     duplicate_uid::DuplicateCandidates,
     one_time::OneTimeQueue,
@@ -49,7 +51,9 @@ use self::{
 use crate::{
     InstanceUid,
     messages::AgentCapabilities as Capability,
-    offers::{CertificateRequests, FailedOffer, OfferHash, OfferKind, OfferState, PerKind, history::OfferHistory},
+    offers::{
+        CertificateRequests, FailedOffer, Offer, OfferHash, OfferKind, OfferState, PerKind, history::OfferHistory,
+    },
     reports::{AgentRecord, Attributes, ComponentsSummary},
     time::Now,
 };
@@ -190,6 +194,19 @@ impl Session {
                 history.get_or_insert_default().reoffer();
             }
         }
+    }
+
+    /// Offers again the parts of `offer` that failed before this time. Returns whether there are any.
+    pub fn reoffer_failed_before(&mut self, time: Timestamp, offer: &Offer) -> bool {
+        let mut is_due = false;
+        for kind in OfferKind::ALL {
+            let (Some(offer), failed) = (offer.of(kind), &mut self.record.offers[kind].failed) else { continue };
+            if failed.take_if(|failed| failed.at < time && failed.hash == offer.hash.as_bytes()).is_some() {
+                self.offers[kind].get_or_insert_default().reoffer();
+                is_due = true;
+            }
+        }
+        is_due
     }
 
     /// Returns the offer that an agent without status reports has probably applied: the agent sent another message on

@@ -148,7 +148,8 @@ fn fleet(certificate: RevisionCertificate) -> FleetEntry {
     };
     let revision = Revision { opamp: Some(settings), ..Revision::default() };
     let loaded = Arc::new(LoadedRevision::new(revision.hash(), revision));
-    let revisions = Revisions { current: Some(loaded), update: None, threshold: Threshold::All, epoch: 1 };
+    let revisions =
+        Revisions { current: Some(loaded), update: None, threshold: Threshold::All, epoch: 1, attempt: None };
     FleetEntry {
         namespace: "telemetry".into(),
         name: "edge".into(),

@@ -113,7 +113,7 @@ fn agent_that_is_being_deleted_gets_no_finalizer() {
     world.settle();
     world.member(1).eligibility = Eligibility::Revoked;
     let mut observed = world.observe().remove(0);
-    Arc::make_mut(observed.object.as_mut().unwrap()).deleted = Some(at(0));
+    Arc::make_mut(observed.object.as_mut().unwrap()).is_terminating = true;
     let plan = RevocationPlanner { list: &Revocations::default(), ca: &world.ca, now: at(0) }.plan(&observed);
     assert_eq!(plan.steps, [CertificateStep::UpdateRevocationList]);
 }

@@ -6,34 +6,35 @@ use std::{
 };
 
 use jiff::Timestamp;
-use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::Time};
+use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt as _;
 
 use super::{
+    concerned_agents::ConcernedAgent,
     credentials::{CredentialsPlan, CredentialsSecretChange},
-    fleet_counters::count,
-    rollout,
+    rollout::{
+        history::short,
+        planner::{RolloutInputs, RolloutPlan, advance},
+        readiness,
+    },
 };
 use crate::{
     agent_status::agent_summary::AgentSummary,
     api::{
-        agent_fleet::{AgentFleet, AgentFleetStatus, RevisionOutcome, RevisionRecord, RolloutPhase, RolloutStatus},
+        agent_fleet::{AgentFleet, AgentFleetStatus},
         condition::{merge, with_warnings},
         enrollment::EnrollmentMethod,
-        reasons::{FleetReason, readiness_conditions},
+        reasons::{FleetReason, ReadinessReason as _, ResourceReadiness, readiness_conditions},
+        rollout::{ROLLOUT_ANNOTATION, RolloutCommand},
     },
     controllers::status_update::{StatusUpdate, transition},
-    fleets::{Policy, Threshold, fleet::RevisionReferences},
-    kubernetes::events::{Severity, Transition},
+    fleets::Policy,
     revisions::{
-        compile::CompilationResult, revision_secret::revision_secret_name, validation::collector_config::Warning,
+        compile::{CompilationResult, FleetFault},
+        revision_secret::revision_secret_name,
+        validation::collector_config::Warning,
     },
 };
-
-/// Number of digits in the short form of a revision's hash.
-const SHORT_HASH_DIGITS: usize = 10;
-
-/// The reason of the event for a new revision.
-const REVISION_CREATED: &str = "RevisionCreated";
 
 /// The observed state apart from the fleet object itself.
 #[derive(Clone, Debug)]
@@ -46,6 +47,10 @@ pub struct ObservedFleetState<'a> {
     pub stored: &'a BTreeMap<String, String>,
     /// The members that have an Agent object, ordered by UID.
     pub members: &'a [Arc<AgentSummary>],
+    /// The members whose offer differs between the revisions in the status. `None` until both are loaded.
+    pub concerned: Option<&'a [ConcernedAgent]>,
+    /// When this replica became the leader.
+    pub leading_since: Timestamp,
     /// The maximum number of Agent objects, if it is reached.
     pub reached_object_limit: Option<usize>,
     /// Problems with the client CAs and with the issuer of certificates, as reasons for conditions.
@@ -68,39 +73,35 @@ pub struct AgentFleetPlan {
     pub obsolete: Vec<(String, String)>,
 }
 
-/// Plans the writes that bring a fleet in line with its observed state.
-///
-/// There are no rollout steps, so a new revision is offered to all members at once: one patch changes both
-/// `currentRevision` and `updateRevision`. If the inputs are invalid, the offered revision stays.
+/// Plans the writes that bring a fleet in line with its observed state. Also returns when the rollout can go on
+/// even if nothing changes.
 #[must_use]
-pub fn plan(fleet: &AgentFleet, observed: &ObservedFleetState<'_>, now: Timestamp) -> AgentFleetPlan {
+pub fn plan(
+    fleet: &AgentFleet,
+    observed: &ObservedFleetState<'_>,
+    now: Timestamp,
+) -> (AgentFleetPlan, Option<Timestamp>) {
     if fleet.metadata.deletion_timestamp.is_some() {
-        return AgentFleetPlan::default();
+        return (AgentFleetPlan::default(), None);
     }
-    let previous = fleet.status.clone().unwrap_or_default();
-    let (mut status, mut events, mut create) = (previous.clone(), Vec::new(), None);
-    if let Ok(compiled) = observed.inputs {
-        let target = compiled.revision.hash().to_string();
-        if !is_offered(&previous, &target) {
-            offer(&mut status, &target, now);
-            let note = format!("revision {} is offered to all members", short(&target));
-            events.push(Transition { severity: Severity::Normal, reason: REVISION_CREATED, note });
-        }
+    let (previous, mut create) = (fleet.status.clone().unwrap_or_default(), None);
+    let wanted = wanted_revision(fleet, &previous, observed);
+    let ObservedFleetState { members, concerned, leading_since, .. } = *observed;
+    let is_stored = |hash: &String| observed.stored.contains_key(&secret_of(fleet, hash));
+    let other_current = previous.current_revision.as_ref().filter(|current| !is_compiled(current, observed));
+    let is_current_lost = concerned.is_none() && other_current.is_some_and(|current| !is_stored(current));
+    let inputs = RolloutInputs { wanted: wanted.as_deref().ok(), members, concerned, is_current_lost, leading_since };
+    let RolloutPlan { mut status, reason, mut events, deadline } = advance(fleet, inputs, now);
+    if let (Ok(compiled), Some(update)) = (observed.inputs, &status.update_revision)
+        && is_compiled(update, observed)
+    {
         // The revision is new, a user has deleted its Secret, or the content of the Secret is not checked yet.
-        create =
-            (!observed.stored.contains_key(&secret_of(fleet, &target))).then(|| compiled.revision.to_secret(fleet));
+        create = (!is_stored(update)).then(|| compiled.revision.to_secret(fleet));
         let warning = |Warning { remote_config, message }: &Warning| format!("RemoteConfig {remote_config}, {message}");
         status.warnings = compiled.warnings.iter().map(warning).collect();
     }
-    // Drop the oldest revisions from the history. The offered revision is the first one and is never dropped.
-    let limit = usize::try_from(fleet.spec.revision_history_limit).unwrap_or_default();
-    status.revisions.truncate(limit.saturating_add(1));
     status.observed_generation = fleet.metadata.generation.unwrap_or_default();
-    let uid = fleet.metadata.uid.as_deref().unwrap_or_default();
-    let counters = count(observed.members, uid, &RevisionReferences::of(Some(&status)), now);
-    rollout::advance(&mut status, &counters, now);
-    (status.agents, status.failures) = (Some(counters.counts), counters.failures);
-    let findings = readiness_conditions(&reasons(fleet, observed, &status));
+    let findings = readiness_conditions(&reasons(fleet, observed, &status, wanted.err().unwrap_or_default(), reason));
     events.extend(transition(&previous.conditions, &findings));
     status.conditions = merge(&previous.conditions, findings, Some(status.observed_generation), now);
     let credentials = match observed.inputs.as_ref().map_err(Vec::as_slice) {
@@ -109,31 +110,31 @@ pub fn plan(fleet: &AgentFleet, observed: &ObservedFleetState<'_>, now: Timestam
         Ok(_) | Err(_) => observed.credentials.change.clone(),
     };
     let obsolete = obsolete(fleet, &status, observed.stored);
-    AgentFleetPlan { credentials, create, status: StatusUpdate::between(&previous, &status, events), obsolete }
+    (
+        AgentFleetPlan { credentials, create, status: StatusUpdate::between(&previous, &status, events), obsolete },
+        deadline,
+    )
 }
 
-fn short(hash: &str) -> &str {
-    hash.get(..SHORT_HASH_DIGITS).unwrap_or(hash)
+/// Returns whether the inputs of the fleet result in this revision.
+fn is_compiled(hash: &str, observed: &ObservedFleetState<'_>) -> bool {
+    observed.inputs.as_ref().is_ok_and(|compiled| compiled.revision.hash().short() == hash)
 }
 
-fn is_offered(status: &AgentFleetStatus, target: &str) -> bool {
-    let named = |revision: &Option<String>| revision.as_deref() == Some(short(target));
-    named(&status.current_revision)
-        && named(&status.update_revision)
-        && status.rollout.is_some()
-        && status.revisions.first().is_some_and(|record| record.hash == target)
-}
-
-fn offer(status: &mut AgentFleetStatus, target: &str, now: Timestamp) {
-    let known = status.revisions.iter().position(|record| record.hash == target);
-    let created_at = known.map_or(Time(now), |place| status.revisions.remove(place).created_at);
-    let record = RevisionRecord { hash: target.into(), created_at, outcome: RevisionOutcome::Completed };
-    status.revisions.insert(0, record);
-    status.current_revision = Some(short(target).into());
-    status.update_revision = Some(short(target).into());
-    let epoch = status.rollout.as_ref().map_or(0, |previous| previous.epoch).saturating_add(1);
-    let (phase, threshold) = (RolloutPhase::Progressing, Threshold::All.to_string());
-    status.rollout = Some(RolloutStatus { phase, epoch, threshold, started_at: Some(Time(now)) });
+/// Returns the complete hash of the revision that the spec asks for. A pin also works while the inputs are invalid.
+fn wanted_revision(
+    fleet: &AgentFleet,
+    status: &AgentFleetStatus,
+    observed: &ObservedFleetState<'_>,
+) -> Result<String, Vec<FleetFault>> {
+    let can_store = !matches!(observed.inputs.as_ref().map_err(Vec::as_slice), Err([(FleetReason::StorageFailed, _)]));
+    let Some(pin) = fleet.spec.revision.as_ref().filter(|pin| can_store && !is_compiled(pin, observed)) else {
+        return observed.inputs.as_ref().map(|compiled| compiled.revision.hash().to_string()).map_err(Vec::clone);
+    };
+    let record = status.revisions.iter().find(|record| short(&record.hash) == pin);
+    let record = record.filter(|_| observed.stored.contains_key(&secret_of(fleet, pin)));
+    let message = format!("revision {pin} is not kept; choose one from status.revisions, or remove spec.revision");
+    record.map(|record| record.hash.clone()).ok_or_else(|| vec![(FleetReason::RevisionNotFound, message)])
 }
 
 /// Returns the name of the Secret that contains a revision of this fleet. `hash` is the full hash or its short form.
@@ -153,19 +154,36 @@ fn obsolete(fleet: &AgentFleet, status: &AgentFleetStatus, stored: &BTreeMap<Str
     stored.clone().into_iter().filter(|(name, _)| !named.contains(name)).collect()
 }
 
-/// Returns all reasons for the fleet's conditions, most important first.
+/// Returns all reasons for the fleet's conditions, most important first: why the spec has no valid revision, a failed
+/// rollout, other faults, and the progress of the rollout.
 fn reasons(
     fleet: &AgentFleet,
     observed: &ObservedFleetState<'_>,
     status: &AgentFleetStatus,
-) -> Vec<(FleetReason, String)> {
-    let mut reasons = observed.inputs.as_ref().err().cloned().unwrap_or_default();
+    mut reasons: Vec<FleetFault>,
+    rollout: FleetReason,
+) -> Vec<FleetFault> {
     if let (Some((_, message)), Some(revision)) = (reasons.first_mut(), &status.current_revision) {
         *message = format!("{message}; revision {revision} is still offered");
     }
-    if let Some(refusal) = rollout::failure_message(status) {
-        reasons.push((FleetReason::AgentsFailed, with_warnings(refusal, &status.warnings)));
+    let (invalid, message) =
+        (reasons.len(), with_warnings(readiness::message(rollout, fleet, status), &status.warnings));
+    reasons.extend(other_faults(fleet, observed));
+    if rollout.readiness() == ResourceReadiness::Stalled {
+        reasons.insert(invalid, (rollout, message));
+    } else if invalid == 0 {
+        reasons.push((rollout, message));
     }
+    let command = fleet.annotations().get(ROLLOUT_ANNOTATION).map(|text| text.parse::<RolloutCommand>());
+    if let (Some((_, message)), Some(Err(error))) = (reasons.first_mut(), command) {
+        *message = format!("{error}; {message}");
+    }
+    reasons
+}
+
+/// Returns the faults that do not prevent a rollout.
+fn other_faults(fleet: &AgentFleet, observed: &ObservedFleetState<'_>) -> Vec<FleetFault> {
+    let mut reasons = Vec::new();
     if let Some(why) = &observed.credentials.not_ready {
         reasons.push((FleetReason::ConnectionSettingsNotReady, why.clone()));
     }
@@ -181,15 +199,6 @@ fn reasons(
         let message =
             format!("the number of Agent objects has reached --max-agents ({limit}); further agents get no object");
         reasons.push((FleetReason::ObjectLimitReached, message));
-    }
-    if let Some(revision) = status.current_revision.as_ref().filter(|_| reasons.is_empty()) {
-        let message = format!("revision {revision} is offered to all members");
-        let (reason, message) = if rollout::is_progressing(status) {
-            (FleetReason::RollingOut, format!("{message}; some connected members have not answered yet"))
-        } else {
-            (FleetReason::Completed, message)
-        };
-        reasons.push((reason, with_warnings(message, &status.warnings)));
     }
     reasons
 }

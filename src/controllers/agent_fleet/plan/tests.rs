@@ -1,15 +1,16 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use jiff::SignedDuration;
-use kube::ResourceExt;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
     agent_status::agent_cache::AgentCache,
-    api::remote_config::RemoteConfig,
+    api::{remote_config::RemoteConfig, rollout::RolloutPhase},
     controllers::agent_fleet::fleet_counters::tests::{member, with},
+    fleets::Bucket,
     revisions::{
         compile::{NamedInputs, compile},
         references::ResolvedReferences,
@@ -19,6 +20,7 @@ use crate::{
 };
 
 const NOON: Timestamp = Timestamp::constant(1_800_000_000, 0);
+const STARTED: [&str; 2] = ["RevisionCreated", "StepReached"];
 const LATER: Timestamp = Timestamp::constant(1_800_000_600, 0);
 
 /// Returns the compiled inputs of a fleet that has one file with this body.
@@ -47,7 +49,8 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let spec = json!({"selector": {}, "enrollment": {"methods": ["Anonymous"]}, "revisionHistoryLimit": 2});
+        let spec = json!({"selector": {}, "enrollment": {"methods": ["Anonymous"]}, "revisionHistoryLimit": 2,
+            "rollout": {"steps": [{"agents": "100%"}]}});
         let mut fleet = AgentFleet::new("edge", serde_json::from_value(spec).expect("a spec"));
         fleet.metadata.namespace = Some("telemetry".into());
         fleet.metadata.uid = Some("0c1d2e3f-0000-0000-0000-000000000000".into());
@@ -70,16 +73,24 @@ impl World {
     }
 
     fn plan(&self, result: &CompilationResult, now: Timestamp) -> AgentFleetPlan {
+        let concerned = |agent: &Arc<AgentSummary>| ConcernedAgent {
+            agent: Arc::clone(agent),
+            bucket: Bucket::of(&agent.uid, "", ""),
+            error: None,
+        };
+        let concerned: Vec<_> = self.members.iter().map(concerned).collect();
         let observed = ObservedFleetState {
             inputs: result,
             credentials: &self.credentials,
             stored: &self.stored,
             members: &self.members,
+            concerned: Some(&concerned),
+            leading_since: NOON,
             reached_object_limit: self.reached_object_limit,
             enrollment: &self.enrollment,
             policy: &self.policy,
         };
-        plan(&self.fleet, &observed, now)
+        plan(&self.fleet, &observed, now).0
     }
 
     fn apply(&mut self, plan: AgentFleetPlan) {
@@ -100,6 +111,10 @@ impl World {
         let plan = self.plan(result, now);
         let events = plan.status.iter().flat_map(|update| &update.events).map(|event| event.reason).collect();
         self.apply(plan);
+        // The first plan of an attempt does not know the concerned agents yet.
+        if self.fleet.rollout_phase() == RolloutPhase::Progressing {
+            self.apply(self.plan(result, now));
+        }
         assert_eq!(
             self.plan(result, now + SignedDuration::from_secs(9)),
             AgentFleetPlan::default(),
@@ -117,7 +132,7 @@ impl World {
         let hash = self.status().update_revision.unwrap_or_default();
         let members = (0..total).map(|number| {
             let mut member = member(number);
-            member["status"]["revision"] = json!({"hash": hash, "fleetUID": self.fleet.uid(), "epoch": 2});
+            member["status"]["revision"] = json!({"hash": hash, "fleetUID": self.fleet.uid(), "epoch": 99});
             member["status"]["attributes"] = json!({"nonIdentifying": {"host.name": format!("web-{number}")}});
             let reason = if number < failed { "ConfigFailed" } else { "Pending" };
             if number < failed + awaited { with(member, 2, "False", reason) } else { member }
@@ -163,16 +178,16 @@ fn new_revision_is_stored_and_offered_to_all_agents() {
     let first = offering("1");
     let plan = world.plan(&first, NOON);
     assert!(plan.create.is_some() && plan.status.is_some());
-    assert_eq!(world.reconcile(&first, NOON), ["RevisionCreated"]);
+    assert_eq!(world.reconcile(&first, NOON), STARTED);
     let status = world.status();
     let short = hash_of(&first)[..10].to_owned();
     assert_eq!((status.current_revision, status.update_revision), (Some(short.clone()), Some(short)));
     let rollout = status.rollout.expect("a rollout");
-    assert_eq!((rollout.phase, rollout.epoch, rollout.threshold.as_str()), (RolloutPhase::Completed, 2, "All"));
+    assert_eq!((rollout.phase, rollout.attempt, rollout.threshold.as_str()), (RolloutPhase::Completed, 2, "All"));
     assert_eq!(status.observed_generation, 1);
     assert_eq!(world.conditions(), ["Ready=True Completed"]);
-    assert_eq!(world.reconcile(&offering("2"), LATER), ["RevisionCreated"]);
-    assert_eq!(world.status().rollout.map(|rollout| rollout.epoch), Some(3));
+    assert_eq!(world.reconcile(&offering("2"), LATER), STARTED);
+    assert_eq!(world.status().rollout.map(|next| next.attempt), Some(rollout.epoch + 1));
 }
 
 #[test]
@@ -194,7 +209,7 @@ const AGENTS_FAILED: [&str; 2] = ["Ready=False AgentsFailed", "Stalled=True Agen
 fn fleet_becomes_ready_after_all_agents_answer_and_stays_ready() {
     let mut world = World::new();
     world.count(0, 0);
-    assert_eq!(world.reconcile(&offering("1"), NOON), ["RevisionCreated"]);
+    assert_eq!(world.reconcile(&offering("1"), NOON), STARTED);
     assert_eq!(world.conditions(), ROLLING_OUT, "no member has answered yet");
     world.count(0, 1);
     assert_eq!(world.reconcile(&offering("1"), NOON), [""; 0]);
@@ -211,13 +226,12 @@ fn fleet_becomes_ready_after_all_agents_answer_and_stays_ready() {
 fn new_fleet_is_not_ready_while_agents_are_joining() {
     let mut world = World::new();
     world.fleet.status.as_mut().expect("a status").rollout = None;
-    for (seconds, expected, delay) in
-        [(0, &ROLLING_OUT[..], Some(5)), (4, &ROLLING_OUT, Some(1)), (5, &["Ready=True Completed"], None)]
+    for (seconds, expected) in
+        [(0, "Ready=False Progressing"), (4, "Ready=False Progressing"), (5, "Ready=True Completed")]
     {
         let now = NOON + SignedDuration::from_secs(seconds);
         world.apply(world.plan(&offering("1"), now));
-        assert_eq!(world.conditions(), expected, "{seconds}");
-        assert_eq!(rollout::time_to_deadline(&world.status(), now).map(|time| time.as_secs()), delay, "{seconds}");
+        assert_eq!(world.conditions()[0], expected, "{seconds}");
     }
 }
 
@@ -237,7 +251,6 @@ fn rollout_completes_after_10_minutes_without_answers() {
 #[test]
 fn failed_agents_stall_the_fleet_and_publish_one_event() {
     let mut world = World::new();
-    world.count(0, 10);
     world.reconcile(&offering("1"), NOON);
     let mut messages = BTreeSet::new();
     for (failed, awaited, events) in [(1, 9, &["AgentsFailed"][..]), (4, 6, &[]), (10, 0, &[])] {
@@ -251,7 +264,7 @@ fn failed_agents_stall_the_fleet_and_publish_one_event() {
         format!("revision {revision} failed on agent web-0 (01900000-0000-7000-8000-000000000000): no such exporter");
     assert_eq!(messages, BTreeSet::from([expected]), "the number of agents is not in it");
 
-    assert_eq!(world.reconcile(&offering("2"), LATER), ["RevisionCreated"]);
+    assert_eq!(world.reconcile(&offering("2"), LATER), STARTED);
     assert_eq!(world.conditions(), ROLLING_OUT, "another revision has not failed yet");
     world.count(0, 0);
     assert_eq!(world.reconcile(&offering("2"), LATER), ["Completed"]);
@@ -316,7 +329,7 @@ fn invalid_inputs_keep_the_last_valid_revision() {
     assert!(ready.message.starts_with("the file \"x\" twice; revision "), "{}", ready.message);
     assert_eq!(ready.observed_generation, Some(2));
     assert_eq!(world.reconcile(&offering("1"), LATER), ["Completed"]);
-    assert_eq!(world.status().rollout.map(|rollout| rollout.epoch), Some(2), "no new rollout");
+    assert_eq!(world.status().rollout.map(|rollout| rollout.attempt), Some(2), "no new rollout");
 }
 
 #[test]
@@ -416,6 +429,14 @@ fn empty_fleet_status_does_not_delete_revisions() {
 }
 
 #[test]
+fn ready_message_reports_an_invalid_rollout_command() {
+    let mut world = World::new();
+    world.fleet.annotations_mut().insert(ROLLOUT_ANNOTATION.into(), "retry".into());
+    world.reconcile(&offering("1"), NOON);
+    assert!(world.status().conditions[0].message.starts_with("annotation opamp.dev/rollout must be"));
+}
+
+#[test]
 fn fleet_reconcile_skips_fleets_being_deleted() {
     let mut world = World::new();
     world.fleet.metadata.deletion_timestamp = Some(Time(NOON));
@@ -439,7 +460,7 @@ proptest! {
             world.reconcile(&result, now);
             let status = world.status();
             prop_assert!(status.rollout.map_or(0, |rollout| rollout.epoch) >= epoch);
-            prop_assert!(status.revisions.len() <= usize::try_from(limit).unwrap_or_default() + 1);
+            prop_assert!(status.revisions.len() <= usize::try_from(limit).unwrap_or_default() + 2);
             for record in &status.revisions {
                 let name = secret_of(&world.fleet, &record.hash);
                 prop_assert!(world.stored.contains_key(&name));

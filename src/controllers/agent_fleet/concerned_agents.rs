@@ -1,0 +1,137 @@
+//! Finds the members whose offer differs between two revisions. Only they take part in a rollout. Otherwise, agents
+//! that get nothing new could prove a change for the others.
+
+use std::{collections::HashMap, sync::Arc};
+
+use opamp::{InstanceUid, offers::OfferHash, text::shorten};
+
+use crate::{
+    agent_status::agent_summary::{AgentSummary, FAILURE_LIMIT, InternedAttributes},
+    api::rollout::RolloutStatus,
+    fleets::{Bucket, LoadedRevision, offers::remote_config::OfferResult},
+    revisions::revision::SecretContent,
+};
+
+/// A member whose offer changes.
+#[derive(Clone, Debug)]
+pub struct ConcernedAgent {
+    pub agent: Arc<AgentSummary>,
+    pub bucket: Bucket,
+    /// Why the files of the update cannot be offered to the agent.
+    pub error: Option<Arc<str>>,
+}
+
+impl ConcernedAgent {
+    /// Returns the number that the threshold of this rollout is compared with.
+    pub fn position(&self, rollout: &RolloutStatus) -> Bucket {
+        self.bucket.canaries_first(rollout.selector.as_ref(), |key| self.agent.attributes.get(key))
+    }
+}
+
+/// Compares two revisions for each member. It remembers the results, because the leader cannot render the templates of
+/// ten thousand agents in every reconcile.
+pub struct RevisionComparison {
+    current: Option<Arc<LoadedRevision>>,
+    update: Arc<LoadedRevision>,
+    secrets: SecretContent,
+    files: HashMap<InstanceUid, FilesComparison>,
+    /// Keeps the last offers in the caches of the revisions. The next agent probably gets the same ones.
+    last_offers: [OfferResult; 2],
+}
+
+struct FilesComparison {
+    attributes: InternedAttributes,
+    is_changed: bool,
+    error: Option<Arc<str>>,
+}
+
+impl RevisionComparison {
+    pub fn new(current: Option<Arc<LoadedRevision>>, update: Arc<LoadedRevision>, secrets: SecretContent) -> Self {
+        Self { current, update, secrets, files: HashMap::new(), last_offers: [Ok(None), Ok(None)] }
+    }
+
+    pub fn has_same_revisions(&self, other: &Self) -> bool {
+        self.current == other.current && self.update == other.update
+    }
+
+    /// Returns the concerned members in the same order.
+    pub fn concerned(&mut self, members: &[Arc<AgentSummary>], fleet_uid: &str) -> Vec<ConcernedAgent> {
+        let (mut known, mut concerned) = (std::mem::take(&mut self.files), Vec::new());
+        let has_new_settings = self.update.settings() != self.current.as_ref().and_then(|current| current.settings());
+        let update = self.update.hash().short();
+        for agent in members.iter().filter(|agent| !agent.is_pending()) {
+            let files = known.remove(&agent.uid).filter(|files| files.attributes == agent.attributes);
+            let files = files.unwrap_or_else(|| self.compare_files(agent));
+            let gets_files = agent.accepts_remote_config && files.is_changed;
+            if gets_files || agent.accepts_connection_settings && has_new_settings {
+                let (bucket, error) = (Bucket::of(&agent.uid, fleet_uid, &update), files.error.clone());
+                concerned.push(ConcernedAgent {
+                    agent: Arc::clone(agent),
+                    bucket,
+                    error: error.filter(|_| gets_files),
+                });
+            }
+            self.files.insert(agent.uid, files);
+        }
+        concerned
+    }
+
+    fn compare_files(&mut self, agent: &AgentSummary) -> FilesComparison {
+        let attributes = agent.attributes.to_attributes();
+        let offer = |revision: &Arc<LoadedRevision>| revision.offer(&agent.uid, &attributes, self.secrets);
+        self.last_offers = [self.current.as_ref().map_or(Ok(None), offer), offer(&self.update)];
+        let [current, update] = &self.last_offers;
+        FilesComparison {
+            attributes: agent.attributes.clone(),
+            is_changed: hash(current) != hash(update) || current.is_ok() != update.is_ok(),
+            error: update.as_ref().err().map(|error| shorten(&error.to_string(), FAILURE_LIMIT).into()),
+        }
+    }
+}
+
+fn hash(offer: &OfferResult) -> Option<OfferHash> {
+    Some(offer.as_ref().ok()?.as_ref()?.hash)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::{
+        agent_status::agent_cache::AgentCache,
+        api::remote_config::TemplateMode,
+        controllers::agent_fleet::fleet_counters::tests::member,
+        revisions::revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
+    };
+
+    fn template(body: &'static str) -> Arc<LoadedRevision> {
+        let file = RevisionFile {
+            name: "a".into(),
+            content_type: String::new(),
+            origin: ContentOrigin::Inline,
+            body: body.into(),
+        };
+        let entry = RevisionEntry { template: TemplateMode::Jinja, files: vec![file], ..RevisionEntry::default() };
+        let revision = Revision { entries: vec![entry], ..Revision::default() };
+        Arc::new(LoadedRevision::new(revision.hash(), revision))
+    }
+
+    #[test]
+    fn only_members_whose_offer_changes_are_concerned() {
+        let (current, update) = (template("os: linux"), template("os: {{ agent.attributes.os }}"));
+        let mut comparison = RevisionComparison::new(Some(current), update, SecretContent::Offered);
+        for (case, attributes, capability, has_error) in [
+            ("the same files", json!({"os": "linux"}), "AcceptsRemoteConfig", None),
+            ("other files", json!({"os": "windows"}), "AcceptsRemoteConfig", Some(false)),
+            ("accepts no files", json!({"os": "windows"}), "AcceptsOpAMPConnectionSettings", None),
+            ("the template fails", json!({}), "AcceptsRemoteConfig", Some(true)),
+        ] {
+            let mut agent: Value = member(1);
+            agent["status"]["attributes"] = json!({"nonIdentifying": attributes});
+            agent["status"]["capabilities"] = json!([capability]);
+            let concerned = comparison.concerned(&AgentCache::with_agents([agent]).all(), "edge-uid");
+            assert_eq!(concerned.first().map(|member| member.error.is_some()), has_error, "{case}");
+        }
+    }
+}

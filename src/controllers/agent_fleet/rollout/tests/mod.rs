@@ -1,0 +1,6 @@
+//! Tests the planner with a simulated fleet.
+
+mod bug_reports;
+mod model;
+mod rules;
+mod simulation;

@@ -1,0 +1,46 @@
+//! Tests the parts of rollouts that need an API server.
+
+use super::*;
+use crate::{api::agent_fleet::AgentFleet, controllers::apply::patch_status, kubernetes::RequestError};
+
+async fn edit(world: &World, path: &str, field: &str, value: Value) {
+    let mut object = world.server().objects[path].clone();
+    object["spec"][field] = value;
+    object["metadata"]["generation"] = json!(object["metadata"]["generation"].as_i64().unwrap() + 1);
+    world.apply(path, object);
+    world.run_for(Duration::from_secs(10)).await;
+}
+
+/// Returns a fleet with two revisions, and its state after the first one.
+async fn updated() -> (World, Value) {
+    let world = World::start();
+    world.apply(BASE, remote_config(1, &json!({"name": "a", "body": "first"})));
+    world.apply(FLEET, fleet_with_base(None));
+    world.run_for(Duration::from_secs(5)).await;
+    let first = world.server().objects[FLEET].clone();
+    edit(&world, BASE, "files", json!([{"name": "a", "body": "second"}])).await;
+    (world, first)
+}
+
+#[tokio::test(start_paused = true)]
+async fn argo_2117_patch_of_the_previous_leader_conflicts() {
+    let (world, first) = updated().await;
+    let stale: AgentFleet = serde_json::from_value(first).unwrap();
+    let result = patch_status(&world.context.client, &stale, json!({"rollout": {"threshold": "0x0"}})).await;
+    assert!(RequestError::from(result.unwrap_err()).is_outdated());
+    assert_eq!(world.status(FLEET)["rollout"]["threshold"], "All");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pinned_fleet_offers_a_kept_revision_whatever_its_inputs_are() {
+    let (world, first) = updated().await;
+    edit(&world, FLEET, "revision", json!("0123456789")).await;
+    assert_eq!(world.conditions(FLEET), ["Ready=False RevisionNotFound", "Stalled=True RevisionNotFound"]);
+    edit(&world, FLEET, "revision", first["status"]["currentRevision"].clone()).await;
+    edit(&world, BASE, "files", json!([{"name": "a", "body": "third"}])).await;
+    assert_eq!(world.conditions(BASE)[0], "Ready=False RollingOut", "no agent gets these files");
+    edit(&world, FLEET, "remoteConfigs", json!([{"name": "missing"}])).await;
+    assert_eq!(world.conditions(FLEET), ["Ready=True Completed"]);
+    assert_eq!(world.status(FLEET)["currentRevision"], first["status"]["currentRevision"]);
+    assert_eq!(world.run_for(Duration::from_secs(60)).await, [""; 0]);
+}
