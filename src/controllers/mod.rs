@@ -19,6 +19,7 @@ mod context;
 mod inputs;
 mod keyed_controller;
 mod metrics;
+pub mod namespace_check;
 mod remote_config;
 mod runtime;
 mod status_update;

@@ -3,7 +3,6 @@
 mod admin;
 mod crd_check;
 mod listener_certificate;
-mod namespace_check;
 mod settings;
 mod task;
 

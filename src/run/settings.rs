@@ -7,12 +7,12 @@ use kube::{Client, Config};
 use opamp_server::{CertificateHeader, Endpoint, ListenerTls, Proxies, ProxyProtocol, raise_descriptor_limit};
 use prometheus_client::{metrics::gauge::ConstGauge, registry::Registry};
 
-use super::namespace_check::forbidden_namespaces;
 use crate::{
     agent_status::{object_limit::ObjectLimits, writer::WriterLimits},
     bridge,
     certificates::server_names::server_names,
     command_line::{RunArguments, anonymous_namespaces, replica_name},
+    controllers::namespace_check::forbidden_namespaces,
     fleets::Policy,
     kubernetes::{ObjectKey, RateLimits, Scope, WatchClient, client_without_retry, leases::HolderIdentity},
     revisions::revision::SecretContent,
