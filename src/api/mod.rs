@@ -4,6 +4,7 @@
 //! conditions. Nothing here sends requests to the API server.
 
 pub mod agent;
+mod agent_connection;
 pub mod agent_fleet;
 pub mod condition;
 pub mod connection_settings;
