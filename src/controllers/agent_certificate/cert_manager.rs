@@ -143,7 +143,7 @@ impl CertManager<'_> {
             tracing::warn!(
                 namespace = secret.key.namespace,
                 %error,
-                "cannot delete an answered CertificateRequest; apply the Role of config/rbac/cert-manager.yaml"
+                "cannot delete an answered CertificateRequest; set the chart value rbac.certManager=true"
             );
         }
     }
@@ -217,7 +217,7 @@ fn read_certificate(status: &Value, key: KeyId, name: &AgentName, now: Timestamp
 fn request_failure_message(error: &RequestError) -> String {
     let failure = format!("cannot request a certificate from cert-manager: {error}");
     if let RequestError::Refused(_) = error {
-        format!("{failure}; check that the operator has the Role of config/rbac/cert-manager.yaml in this namespace")
+        format!("{failure}; if the operator lacks the permission, set the chart value rbac.certManager=true")
     } else {
         failure
     }
@@ -288,7 +288,7 @@ mod tests {
             [(RequestError::Refused("403 Forbidden".into()), true), (RequestError::NoAnswer, false)]
         {
             let message = request_failure_message(&error);
-            assert_eq!(message.contains("config/rbac/cert-manager.yaml"), expected, "{message}");
+            assert_eq!(message.contains("rbac.certManager=true"), expected, "{message}");
         }
     }
 

@@ -88,7 +88,7 @@ impl Sources {
             // A missing permission is the only reason to refuse this request.
             Err(RequestError::Refused(cause)) => Ok(Err(UnresolvedReference::Unreadable(format!(
                 "{cause}; the operator needs permission to get {} in namespace {namespace}: \
-                 apply the roles of config/rbac/namespaced.yaml for it",
+                 list the namespace in the chart value watchNamespaces, and set rbac.create=true",
                 K::plural(&()),
             )))),
             // The server could not read the object, for example because it cannot decrypt it.
