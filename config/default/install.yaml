@@ -545,6 +545,8 @@ spec:
                       Agent object. The format is hours, minutes and seconds, such as `24h` or
                       `1h30m`; at least `10s`. `Never` keeps the object. If the agent returns
                       after the deletion, it gets a new object.
+                      Unless the value is `Never`, the operator deletes an Agent within
+                      minutes after the pod in its `status.connection.pod` is gone.
                       Default: `24h`.
                     maxLength: 32
                     minLength: 2
@@ -890,8 +892,8 @@ spec:
                     type: integer
                   upToDate:
                     description: |-
-                      Members that have applied the configuration of their revision, or for
-                      which it contains none.
+                      Connected members that have applied the configuration of their revision,
+                      or for which it contains none.
                     format: int64
                     minimum: 0
                     type: integer
@@ -1242,6 +1244,8 @@ spec:
                   Possible mistakes in the offered revision, at most 8: a pipeline uses a
                   component that no file of the fleet defines. Members still get the
                   revision, because a local file of the agent may define the component.
+                  A fleet also gets a warning if it accepts only ServiceAccounts and
+                  issues no certificates.
                 items:
                   maxLength: 2048
                   type: string
@@ -1564,6 +1568,28 @@ spec:
                       such as `Anonymous`.
                     maxLength: 64
                     type: string
+                  pod:
+                    description: |-
+                      The agent's pod, if it has joined with the ServiceAccount token of a
+                      pod. It stays when the agent switches to its own certificate.
+                    properties:
+                      name:
+                        description: The name of the pod.
+                        maxLength: 253
+                        type: string
+                      namespace:
+                        description: The namespace of the pod.
+                        maxLength: 63
+                        type: string
+                      uid:
+                        description: The `metadata.uid` of the pod.
+                        maxLength: 64
+                        type: string
+                    required:
+                    - name
+                    - namespace
+                    - uid
+                    type: object
                   remoteAddress:
                     description: The address and port from which the agent connects.
                     maxLength: 128
@@ -3022,6 +3048,18 @@ rules:
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get, list, watch]
+# The operator publishes its CA in each namespace with a fleet. Kubernetes cannot limit `create` to a name.
+- apiGroups: [""]
+  resources: [configmaps]
+  verbs: [create]
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [opamp-ca]
+  verbs: [update]
+# The operator deletes the Agent of a pod that is gone.
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [get]
 # Secrets that users reference, and Secrets that the operator creates: revisions,
 # effective configurations, credentials of fleets and certificates of agents.
 - apiGroups: [""]
@@ -3063,6 +3101,18 @@ rules:
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get, list, watch]
+# The operator publishes its CA in each namespace with a fleet. Kubernetes cannot limit `create` to a name.
+- apiGroups: [""]
+  resources: [configmaps]
+  verbs: [create]
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [opamp-ca]
+  verbs: [update]
+# The operator deletes the Agent of a pod that is gone.
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [get]
 # Secrets that users reference, and Secrets that the operator creates: revisions,
 # effective configurations, credentials of fleets and certificates of agents.
 - apiGroups: [""]

@@ -47,6 +47,18 @@ rules:
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get, list, watch]
+# The operator publishes its CA in each namespace with a fleet. Kubernetes cannot limit `create` to a name.
+- apiGroups: [""]
+  resources: [configmaps]
+  verbs: [create]
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [opamp-ca]
+  verbs: [update]
+# The operator deletes the Agent of a pod that is gone.
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [get]
 # Secrets that users reference, and Secrets that the operator creates: revisions,
 # effective configurations, credentials of fleets and certificates of agents.
 - apiGroups: [""]

@@ -12,6 +12,7 @@ use crate::{
     api::{
         agent::{AgentTransport, CertificateStatus, NotStored},
         identity::Identity,
+        pod::PodReference,
     },
 };
 
@@ -167,6 +168,8 @@ pub struct ConnectionView {
     pub transport: AgentTransport,
     /// The identity that the agent has authenticated as.
     pub identity: Identity,
+    /// The pod that the credential is bound to.
+    pub pod: Option<PodReference>,
     /// The agent's address.
     pub remote_address: SocketAddr,
     /// When the session began.
@@ -304,6 +307,7 @@ pub(super) mod tests {
             connection: ConnectionView {
                 transport: AgentTransport::WebSocket,
                 identity: Identity::Anonymous,
+                pod: None,
                 remote_address: SocketAddr::from(([10, 0, 0, 7], 40_000)),
                 since: MORNING,
                 liveness: LivenessView::Connected,

@@ -4,6 +4,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::pod::PodReference;
+
 /// An agent's connection, and the replica that owns the agent's status.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -40,6 +42,10 @@ pub struct ConnectionStatus {
     /// The address and port from which the agent connects.
     #[schemars(length(max = 128))]
     pub remote_address: String,
+    /// The agent's pod, if it has joined with the ServiceAccount token of a
+    /// pod. It stays when the agent switches to its own certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<PodReference>,
 }
 
 /// The transport of a connection.

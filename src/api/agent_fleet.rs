@@ -203,6 +203,8 @@ pub struct Retention {
     /// Agent object. The format is hours, minutes and seconds, such as `24h` or
     /// `1h30m`; at least `10s`. `Never` keeps the object. If the agent returns
     /// after the deletion, it gets a new object.
+    /// Unless the value is `Never`, the operator deletes an Agent within
+    /// minutes after the pod in its `status.connection.pod` is gone.
     /// Default: `24h`.
     #[serde(default = "default_disconnected_for")]
     #[schemars(length(min = 2, max = 32))]
@@ -269,6 +271,8 @@ pub struct AgentFleetStatus {
     /// Possible mistakes in the offered revision, at most 8: a pipeline uses a
     /// component that no file of the fleet defines. Members still get the
     /// revision, because a local file of the agent may define the component.
+    /// A fleet also gets a warning if it accepts only ServiceAccounts and
+    /// issues no certificates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8), inner(length(max = 2048)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
@@ -314,8 +318,8 @@ pub struct AgentCounts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0))]
     pub unhealthy: Option<i64>,
-    /// Members that have applied the configuration of their revision, or for
-    /// which it contains none.
+    /// Connected members that have applied the configuration of their revision,
+    /// or for which it contains none.
     #[schemars(range(min = 0))]
     pub up_to_date: i64,
     /// Connected members that refuse what their revision offers, or for which a

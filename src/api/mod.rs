@@ -12,6 +12,7 @@ pub mod crds;
 pub mod duration;
 pub mod enrollment;
 pub mod identity;
+pub mod pod;
 pub mod reasons;
 pub mod remote_config;
 pub mod rollout;

@@ -150,7 +150,7 @@ impl Authenticator {
             (Proof::Certificate { issuer, serial }, _) => {
                 self.certificates.is_still_valid(&self.trust.snapshot(), identity, KeyId(*issuer), serial)
             }
-            (Proof::None | Proof::TokenReview, _) => true,
+            (Proof::None | Proof::TokenReview { .. }, _) => true,
         }
     }
 

@@ -7,7 +7,10 @@ use opamp::shares::ShareKey;
 use opamp_server::AuthenticatedClient;
 
 use crate::{
-    api::identity::{Audience, Identity},
+    api::{
+        identity::{Audience, Identity},
+        pod::PodReference,
+    },
     fleets::EnrollingClient,
 };
 
@@ -45,7 +48,10 @@ pub enum Proof {
         serial: Box<[u8]>,
     },
     /// A `TokenReview` by the API server.
-    TokenReview,
+    TokenReview {
+        /// The pod that the token is bound to.
+        pod: Option<Box<PodReference>>,
+    },
 }
 
 /// SHA-256 of a secret. `Debug` omits it, because a short secret can be guessed from its hash.
@@ -63,6 +69,12 @@ impl Principal {
     #[must_use]
     pub fn anonymous() -> Self {
         Self { identity: Identity::Anonymous, audiences: BTreeSet::new(), proof: Proof::None, expires: None }
+    }
+
+    /// Returns the client's pod, if its credential proves one.
+    #[must_use]
+    pub fn pod(&self) -> Option<&PodReference> {
+        if let Proof::TokenReview { pod } = &self.proof { pod.as_deref() } else { None }
     }
 }
 

@@ -20,7 +20,10 @@ use super::{
     metrics::{AuthenticationMetrics, ReviewOutcome},
 };
 use crate::{
-    api::identity::{Audience, Identity},
+    api::{
+        identity::{Audience, Identity},
+        pod::PodReference,
+    },
     authentication::principal::{Principal, Proof, SecretDigest},
     kubernetes::describe,
     log_limiter::LogLimiter,
@@ -202,7 +205,18 @@ fn evaluate(status: &TokenReviewStatus, claims: &Claims) -> TokenReviewResult {
     if audiences.is_empty() {
         return Err(AuthenticationError::WrongAudience);
     }
-    Ok(Arc::new(Principal { identity, audiences, proof: Proof::TokenReview, expires: Some(claims.expires) }))
+    let proof = Proof::TokenReview { pod: bound_pod(status, &identity).map(Box::new) };
+    Ok(Arc::new(Principal { identity, audiences, proof, expires: Some(claims.expires) }))
+}
+
+/// Returns the pod that the token is bound to. The API server has checked that it exists.
+fn bound_pod(status: &TokenReviewStatus, account: &Identity) -> Option<PodReference> {
+    let extra = status.user.as_ref()?.extra.as_ref()?;
+    Some(PodReference {
+        namespace: account.namespace()?.into(),
+        name: extra.get("authentication.kubernetes.io/pod-name")?.first()?.clone(),
+        uid: extra.get("authentication.kubernetes.io/pod-uid")?.first()?.clone(),
+    })
 }
 
 /// The audience of tokens for fleets in the ServiceAccount's own namespace, and the prefix of all other audiences.

@@ -63,6 +63,8 @@ pub struct Context {
 /// What only the leader knows. Each new leader lists and computes all of it again.
 pub struct LeaderContext {
     pub replica: Arc<Context>,
+    /// The scope of the replica, without the namespaces that the leader may not read.
+    pub scope: Scope,
     pub fleets: ReconciledObjects<AgentFleet, CompilationResult>,
     pub remote_configs: ReconciledObjects<RemoteConfig, InspectionSummary>,
     pub connection_settings: ReconciledObjects<ConnectionSettings, CredentialFaults>,
@@ -88,6 +90,7 @@ impl LeaderContext {
             members: ArcSwap::from_pointee(group_by_fleet(replica.agents.all())),
             comparisons: Mutex::default(),
             leading_since: Timestamp::now(),
+            scope: watches.scope.clone(),
             replica,
         }
     }

@@ -26,7 +26,7 @@ mod status_update;
 #[cfg(test)]
 mod tests;
 
-use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures::FutureExt as _;
 use tokio::{sync::watch, time::sleep};
@@ -37,6 +37,8 @@ use crate::kubernetes::leases::Leadership;
 
 /// Delay before the controllers restart after a panic. The cause probably still exists.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
+/// How often the leader checks its access to the namespaces, while it waits for lists or skips a namespace.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs the controllers whenever this replica is the leader. The replica serves its agents even if they panic.
 pub async fn run(context: Arc<Context>, mut leading: watch::Receiver<Leadership>) {
@@ -60,11 +62,43 @@ async fn lead(context: &Arc<Context>) {
     );
 }
 
-/// Runs the controllers of the custom resources.
+/// Runs the controllers of the custom resources. Skips the namespaces that the operator may no longer read, because the
+/// controllers would wait for their lists forever. Restarts the controllers when such a namespace returns.
 async fn reconcile_resources(replica: Arc<Context>) {
-    let mut watches = InputWatches::new(replica.watch_client.clone(), replica.scope.clone());
-    let context = Arc::new(LeaderContext::load(replica, &mut watches).await);
+    let mut skipped = BTreeSet::new();
+    loop {
+        let mut watches = InputWatches::new(replica.watch_client.clone(), replica.scope.without(&skipped));
+        let context = tokio::select! {
+            context = LeaderContext::load(Arc::clone(&replica), &mut watches) => Arc::new(context),
+            () = wait_for_access_change(&mut skipped, &replica) => continue,
+        };
+        tokio::select! {
+            () = run_controllers(context, watches) => return,
+            () = wait_for_access_change(&mut skipped, &replica), if !skipped.is_empty() => {}
+        }
+    }
+}
+
+/// Waits until the namespaces that the operator may not read differ from `skipped`, and updates it.
+async fn wait_for_access_change(skipped: &mut BTreeSet<String>, replica: &Context) {
+    let named: Vec<_> = replica.scope.parts().into_iter().flatten().collect();
+    let previous = skipped.clone();
+    while *skipped == previous {
+        sleep(ACCESS_CHECK_INTERVAL).await;
+        *skipped = namespace_check::forbidden_namespaces(&replica.client, &named, &replica.namespace).await;
+    }
+    for namespace in skipped.difference(&previous) {
+        tracing::error!(
+            namespace,
+            "skipping a namespace that the operator may not read; restore its Role and RoleBinding, \
+             or remove it from the chart value watchNamespaces (--namespaces)"
+        );
+    }
+}
+
+async fn run_controllers(context: Arc<LeaderContext>, watches: InputWatches) {
     tokio::join!(
+        certificate_authority::copies::run(&context, watches.changes.subscribe()),
         watches.tasks.join_all(),
         agent_fleet::run(&context),
         remote_config::run(&context),

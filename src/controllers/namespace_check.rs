@@ -3,6 +3,8 @@
 //! The operator skips such a namespace until its next start. If it took a rejected list for an empty one instead, the
 //! kinds would appear one after the other when the permission returns: a fleet could admit a denied agent whose object
 //! is not listed yet.
+//!
+//! A new leader repeats the check if it cannot list its inputs, because a namespace can be deleted at any time.
 
 use std::{collections::BTreeSet, time::Duration};
 

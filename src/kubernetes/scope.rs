@@ -26,6 +26,15 @@ impl Scope {
         Self::Namespaces(namespaces)
     }
 
+    /// Returns the scope without these named namespaces.
+    #[must_use]
+    pub fn without(&self, skipped: &BTreeSet<String>) -> Self {
+        match self {
+            Self::All => Self::All,
+            Self::Namespaces(namespaces) => Self::Namespaces(namespaces - skipped),
+        }
+    }
+
     /// Returns whether the scope includes this namespace.
     #[must_use]
     pub fn contains(&self, namespace: &str) -> bool {

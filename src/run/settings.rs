@@ -66,16 +66,13 @@ impl OperatorSettings {
         );
         let client = client_without_retry(&config).context("cannot create a client for the API server")?;
         let watches = WatchClient::new(&config).context("cannot create a client for watches")?;
-        let mut scope = Scope::new(arguments.namespaces.clone(), &namespace);
         let forbidden = forbidden_namespaces(&client, &arguments.namespaces, &namespace).await;
-        if let Scope::Namespaces(served) = &mut scope {
-            for namespace in &forbidden {
-                tracing::error!(
-                    namespace,
-                    "skipping a namespace that the operator may not read; restore its Role and RoleBinding and restart the operator, or remove it from --namespaces"
-                );
-                served.remove(namespace);
-            }
+        let scope = Scope::new(arguments.namespaces.clone(), &namespace).without(&forbidden);
+        for namespace in &forbidden {
+            tracing::error!(
+                namespace,
+                "skipping a namespace that the operator may not read; restore its Role and RoleBinding and restart the operator, or remove it from the chart value watchNamespaces (--namespaces)"
+            );
         }
         let holder = HolderIdentity::generate(&replica);
         Ok(Self { arguments, client, watches, namespace, scope, skipped_namespaces: forbidden.len(), holder })

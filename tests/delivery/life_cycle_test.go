@@ -4,13 +4,15 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"time"
 )
 
 const (
-	agentCount   = 300
-	collector    = "kubectl -n telemetry get agents -l opamp.dev/fleet=edge -o jsonpath="
-	collectorLog = "kubectl -n telemetry logs daemonset/collector"
-	operatorLog  = "kubectl -n opamp-system logs -l app.kubernetes.io/name=opamp-operator --tail=-1"
+	agentCount      = 300
+	collector       = "kubectl -n telemetry get agents -l opamp.dev/fleet=edge -o jsonpath="
+	collectorHealth = collector + `'{..conditions[?(@.type=="Healthy")].status}'`
+	collectorLog    = "kubectl -n telemetry logs daemonset/collector"
+	operatorLog     = "kubectl -n opamp-system logs -l app.kubernetes.io/name=opamp-operator --tail=-1"
 )
 
 // Each step continues with the cluster of the previous one. The cluster has one node, and so one collector.
@@ -31,6 +33,8 @@ func TestLifeCycle(t *testing.T) {
 	step("a token for another audience is refused", wrongAudience)
 	step("other namespaces are not managed", otherNamespaces)
 	step("the collector gets a certificate", collectorIsServed)
+	step("it stays healthy with the certificate", func(t *testing.T) { waitFor(t, collectorHealth, "^True$") })
+	step("it keeps its Agent when its container restarts", restartContainer)
 	step("the commands of the docs change, break and repair its configuration", changeBreakUndo)
 	step("helm --wait refuses broken edits", helmRefusesBrokenEdits)
 	step("alerts and dashboard match /metrics", queriesMatchTheMetrics)
@@ -42,6 +46,7 @@ func TestLifeCycle(t *testing.T) {
 	step("the collector survives a rollback", rollback)
 	step("the collector survives uninstall and install", reinstall)
 	step("the Agent, its container and the CA are the same", func(t *testing.T) { prints(t, identity, before) })
+	step("the Agent of a deleted pod is removed", deletePod)
 }
 
 // commands returns the lines of all `sh` blocks in a section of a page.
@@ -64,16 +69,7 @@ func follow(t *testing.T, page, title string) {
 			continue
 		}
 		t.Logf("$ %s\n%s", command, run(t, command))
-		if strings.HasPrefix(command, "helm install ") {
-			copyCA(t)
-		}
 	}
-}
-
-// copyCA is necessary while the operator publishes its CA only in its own namespace.
-func copyCA(t *testing.T) {
-	run(t, `kubectl -n opamp-system get configmap opamp-ca -o jsonpath='{.data.ca\.crt}' |
-		kubectl -n telemetry create configmap opamp-ca --from-file=ca.crt=/dev/stdin`)
 }
 
 func quickStart(t *testing.T) {
@@ -128,6 +124,32 @@ func replicas(t *testing.T) []string {
 func collectorIsServed(t *testing.T) {
 	waitFor(t, collector+"'{..connection.replica} {..connection.identity}'",
 		"^("+strings.Join(replicas(t), "|")+") certificate:telemetry/edge/")
+}
+
+// The supervisor keeps its instance UID in a volume, but its certificate only in memory.
+func restartContainer(t *testing.T) {
+	name := collector + "'{.items[*].metadata.name}'"
+	before := run(t, name)
+	pod := run(t, collector+"'{..connection.pod.name}'")
+	run(t, "kubectl -n telemetry debug "+pod+" --target=collector --profile=restricted"+
+		" --image=$(grep -o 'docker.io/.*supervisor:.*' config/quickstart.yaml) -- kill 1")
+	waitFor(t, operatorLog, `reason="SamePod"`)
+	waitFor(t, operatorLog+" --timestamps | sort", `(?s)reason="SamePod".*outcome="granted" method="ClientCertificate"`)
+	collectorIsServed(t)
+	prints(t, name, before)
+}
+
+func deletePod(t *testing.T) {
+	const counts = "kubectl -n telemetry get fleet edge -o jsonpath='{.status.agents.matched} {.status.agents.upToDate}'"
+	waitFor(t, counts, "^1 1$")
+	run(t, "kubectl -n telemetry delete daemonset collector --cascade=foreground")
+	waitFor(t, collector+`'{..conditions[?(@.type=="Connected")].status}'`, "^False$")
+	waitFor(t, counts, "^1 0$")
+	// An earlier time of the disconnect saves two minutes. The fleet's retention of one hour has not passed.
+	earlier := time.Now().Add(-2 * time.Minute).UTC().Format(time.RFC3339)
+	waitFor(t, "kubectl -n telemetry get agents -l opamp.dev/fleet=edge -o yaml"+
+		` | sed 's/lastTransitionTime: .*/lastTransitionTime: "`+earlier+`"/' | kubectl replace --subresource=status -f -`, "replaced")
+	waitFor(t, collector+"'{.items[*].metadata.name}'", "^$")
 }
 
 func changeBreakUndo(t *testing.T) {

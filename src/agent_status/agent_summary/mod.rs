@@ -26,6 +26,7 @@ use crate::api::{
     },
     condition::{ConditionStatus, ConditionType, find},
     identity::Identity,
+    pod::PodReference,
     reasons::AgentReason,
     rollout::AssignedRevision,
 };
@@ -177,6 +178,8 @@ pub struct ConnectionSummary {
     pub since: Timestamp,
     /// The transport of the session.
     pub transport: AgentTransport,
+    /// The agent's pod, if a token has proven it.
+    pub pod: Option<Box<PodReference>>,
 }
 
 /// A condition without its message.
@@ -239,6 +242,12 @@ impl AgentSummary {
         self.acceptance == Some(Acceptance::Pending)
     }
 
+    /// Returns the agent's pod, if a token has proven it.
+    #[must_use]
+    pub fn pod(&self) -> Option<&PodReference> {
+        self.connection.as_ref()?.pod.as_deref()
+    }
+
     /// Returns the epoch of the last claim, or 0 before the first.
     #[must_use]
     pub fn epoch(&self) -> i64 {
@@ -278,6 +287,7 @@ impl ConnectionSummary {
             epoch: connection.epoch,
             since: connection.since.0,
             transport: connection.transport,
+            pod: connection.pod.clone().map(Box::new),
         }
     }
 }

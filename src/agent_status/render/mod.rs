@@ -70,7 +70,7 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
         observed_generation: context.generation,
         fleet: view.fleet().map(|fleet| fleet.name.clone()),
         last_fleet: if view.fleet().is_some() { None } else { previous.fleet_or_last() },
-        connection: Some(connection(view, context)),
+        connection: Some(connection(view, previous, context)),
         revision: revision::revision(view, previous, context.now),
         attributes: record.description.as_ref().map(attributes).or_else(|| previous.attributes.clone()),
         capabilities: record.capabilities.names(),
@@ -91,8 +91,10 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
     }
 }
 
-fn connection(view: &AgentView, context: RenderContext<'_>) -> ConnectionStatus {
+fn connection(view: &AgentView, previous: &AgentStatus, context: RenderContext<'_>) -> ConnectionStatus {
     let connection = &view.connection;
+    // A certificate names no pod, so the agent keeps the pod that has received the certificate.
+    let enrolled = previous.connection.as_ref().filter(|_| view.certificate.is_some());
     ConnectionStatus {
         transport: connection.transport,
         replica: context.owner.replica.clone(),
@@ -101,6 +103,7 @@ fn connection(view: &AgentView, context: RenderContext<'_>) -> ConnectionStatus 
         since: Time(connection.since),
         method: connection.identity.method().into(),
         identity: connection.identity.to_string(),
+        pod: connection.pod.clone().or_else(|| enrolled?.pod.clone()),
         remote_address: connection.remote_address.to_string(),
     }
 }

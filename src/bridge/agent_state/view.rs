@@ -106,6 +106,7 @@ fn connection_view(client: &AgentClient, presence: &Presence) -> ConnectionView 
     ConnectionView {
         transport: presence.channel.socket().map_or(AgentTransport::Http, |_| AgentTransport::WebSocket),
         identity: client.principal.identity.clone(),
+        pod: client.principal.pod().cloned(),
         remote_address: client.connection.remote,
         since: presence.since,
         liveness: presence.end.map_or(LivenessView::Connected, disconnected),

@@ -62,8 +62,8 @@ pub enum AuthorizationError {
 pub enum UidConflict {
     /// The client's certificate was issued to this agent and is not valid for any other (CSR-10).
     IssuedTo(InstanceUid),
-    /// The agent uses its own certificate. No other credential is accepted until that certificate is no longer valid
-    /// (AMB-28).
+    /// The agent uses its own certificate. While that is valid, the only other accepted credential is a token of the
+    /// agent's pod (AMB-28).
     CertificateInUse,
     /// A client with another identity used the instance UID first.
     OtherIdentity,
@@ -111,6 +111,11 @@ impl AuthorizationRequest<'_> {
             return Ok(());
         }
         let is_holder = holder.as_ref().is_some_and(|holder| holder.identity.as_ref() == Some(identity));
+        let holder_has_certificate = holder.as_ref().and_then(|it| it.identity.as_ref()?.issued_to()) == Some(self.uid);
+        // The supervisor keeps its certificate in memory, so it returns with its token when its container restarts.
+        if (is_holder || holder_has_certificate) && is_same_pod(self.principal, self.objects) {
+            return Ok(());
+        }
         if self.has_valid_certificate() && !(is_holder && is_own) {
             return Err(UidConflict::CertificateInUse);
         }
@@ -164,6 +169,12 @@ pub fn acceptance(fleet: &FleetEntry, objects: &[Arc<AgentSummary>]) -> Acceptan
         Approval::Manual if objects.iter().any(approves) => Acceptance::Admitted,
         Approval::Manual => Acceptance::Pending,
     }
+}
+
+/// Returns whether the client has a token of the pod that the object with the latest claim names.
+pub fn is_same_pod(principal: &Principal, objects: &[Arc<AgentSummary>]) -> bool {
+    let latest = objects.iter().max_by_key(|object| object.epoch());
+    principal.pod().is_some_and(|pod| latest.and_then(|object| object.pod()) == Some(pod))
 }
 
 /// Returns whether this is the certificate of a gateway, which connects on behalf of other agents.

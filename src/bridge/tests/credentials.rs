@@ -136,7 +136,7 @@ pub(super) fn principal(identity: &str) -> Principal {
     let identity = Identity::parse(identity).expect("an identity");
     let proof = match identity {
         Identity::Anonymous => Proof::None,
-        Identity::ServiceAccount { .. } => Proof::TokenReview,
+        Identity::ServiceAccount { .. } => Proof::TokenReview { pod: None },
         Identity::Certificate { .. } | Identity::ClientCa { .. } => {
             Proof::Certificate { issuer: [1; 32], serial: Box::new([0x0a]) }
         }

@@ -16,6 +16,7 @@ mod gateways;
 mod identities;
 mod moves;
 mod offers;
+mod pods;
 mod reoffer;
 mod requests;
 mod rollouts;

@@ -78,7 +78,7 @@ pub(super) fn able() -> Agent {
 }
 
 /// Returns an agent that accepts connection settings but does not report their status.
-fn silent() -> Agent {
+pub(super) fn silent() -> Agent {
     let mut agent = able();
     agent.capabilities &= !(Capability::ReportsConnectionSettingsStatus as u64);
     agent

@@ -26,7 +26,7 @@ use crate::{
         agent_state::PreviousUid,
         authorize::{
             AuthorizationError, AuthorizationRequest, PREVIOUS_CERTIFICATE_GRACE, UidConflict, access_denial,
-            is_gateway, is_renamed_elsewhere,
+            is_gateway, is_renamed_elsewhere, is_same_pod,
         },
         client::AgentClient,
         connections::{AgentRegistration, Detachment},
@@ -61,6 +61,12 @@ impl AgentUpdate<'_> {
     /// the agent's object determines the identity.
     pub(super) fn current_principal(&self) -> Option<&Arc<Principal>> {
         self.state.principal().filter(|_| self.state.status.is_ours())
+    }
+
+    /// Returns whether the agent last connected with its own certificate, at any replica.
+    pub(super) fn last_used_own_certificate(&self) -> bool {
+        let recorded = || Identity::parse(self.state.object.as_ref()?.identity.as_deref()?)?.issued_to();
+        self.current_principal().map_or_else(recorded, |principal| principal.identity.issued_to()) == Some(self.uid)
     }
 
     pub(super) fn authorize(
@@ -208,14 +214,18 @@ impl AgentUpdate<'_> {
             && outcome == AccessOutcome::Granted
             && let Some(identity) = self.reenrolled_as()
         {
-            reason = "CertificateExpired";
-            self.actions.list.extend(fleet.map(|fleet| AgentAction::ReportReenrollment(fleet, identity)));
+            if self.state.principal().is_some_and(|principal| is_same_pod(principal, &self.inputs.objects)) {
+                reason = "SamePod";
+            } else {
+                reason = "CertificateExpired";
+                self.actions.list.extend(fleet.map(|fleet| AgentAction::ReportReenrollment(fleet, identity)));
+            }
         }
         self.audit(outcome, reason);
     }
 
-    /// Returns the identity of an agent that had its own certificate and now uses another credential. Its certificate is no
-    /// longer valid, because the client would not have been admitted otherwise.
+    /// Returns the identity of an agent that had its own certificate and now uses another credential. Either the
+    /// certificate is no longer valid, or the agent's pod has lost it.
     fn reenrolled_as(&self) -> Option<Identity> {
         let recorded = Identity::parse(self.state.object.as_ref()?.identity.as_deref()?)?;
         let identity = &self.state.principal()?.identity;

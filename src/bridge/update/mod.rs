@@ -19,6 +19,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use opamp::{
     InstanceUid,
+    offers::OfferKind,
     session::{Changed, Channel, Effects, Presence, ReidentificationReason, Reidentified, Session},
     time::Now,
     violation::Violation,
@@ -136,12 +137,16 @@ impl<'a> AgentUpdate<'a> {
     fn record_client(&mut self, sender: Option<&AgentClient>) {
         let Some(&Presence { channel, since, .. }) = self.state.session.presence() else { return };
         let is_new = self.period.replace((channel, since)) != Some((channel, since));
+        let had_certificate = is_new && self.last_used_own_certificate();
         if is_new {
             self.state.status.claim();
             self.suspend_offers();
         }
         let sender = sender.filter(|sender| sender.channel() == channel);
         let Some(next) = sender.or_else(|| self.client_on(channel).filter(|_| is_new)).cloned() else { return };
+        if had_certificate && next.principal.pod().is_some() {
+            self.state.session.repeat_lost_offer(OfferKind::ConnectionSettings);
+        }
         self.state.is_access_checked = sender.is_some();
         let same = self.state.client.as_mut().filter(|client| client.principal.identity == next.principal.identity);
         if same.as_ref().is_none_or(|client| client.principal.audiences != next.principal.audiences) {

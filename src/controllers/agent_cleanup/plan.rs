@@ -13,7 +13,7 @@ use opamp::InstanceUid;
 use crate::{
     agent_status::{
         agent_summary::{Acceptance, AgentSummary},
-        retention::{self, is_expired, surplus_objects},
+        retention::{RetentionPeriod, is_expired, surplus_objects},
     },
     api::{agent::Access, condition::ConditionStatus},
     effective_configs::{secret::EffectiveConfigSecret, unused::UnusedEffectiveConfigs},
@@ -32,11 +32,17 @@ const MOVE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// fail again, and other objects are waiting.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
+/// How long an agent is disconnected before the leader looks for its pod, and the time between two checks. An agent
+/// with a persistent volume can return in another pod.
+const POD_CHECK_DELAY: Duration = Duration::from_secs(120);
+
 /// A cleanup task.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CleanupTask {
     /// Delete an Agent object, unless it has changed since it was seen.
     Delete(Arc<AgentSummary>),
+    /// Like [`Self::Delete`], but only if the agent's pod no longer exists.
+    DeleteIfPodIsGone(Arc<AgentSummary>),
     /// Read the object of an agent that is not connected, or whose replica is gone, and update its status.
     UpdateStatus(Arc<AgentSummary>),
     /// Delete the Lease of a replica that has been gone for a long time, if it still has this `resourceVersion`.
@@ -50,7 +56,7 @@ impl CleanupTask {
     #[must_use]
     pub fn object(&self) -> ObjectKey {
         match self {
-            Self::Delete(agent) | Self::UpdateStatus(agent) => key(agent),
+            Self::Delete(agent) | Self::DeleteIfPodIsGone(agent) | Self::UpdateStatus(agent) => key(agent),
             Self::DeleteLease(lease, _) => lease.clone(),
             Self::DeleteEffectiveConfig(secret) => secret.key.clone(),
         }
@@ -77,6 +83,8 @@ pub struct CleanupPlanner {
     duplicated_since: BTreeMap<InstanceUid, Instant>,
     /// Objects that are skipped after a refused request, and until when.
     skipped_until: BTreeMap<ObjectKey, Instant>,
+    /// Agents whose pod was checked recently, and when to check it again.
+    next_pod_check: BTreeMap<ObjectKey, Instant>,
     /// Agents that are not connected and may belong to a different fleet now.
     needs_matching: BTreeSet<ObjectKey>,
     /// The fleets of each namespace at the last check, without what they offer. The other fields decide which agents a
@@ -110,7 +118,7 @@ impl CleanupPlanner {
         &mut self,
         agents: &[Arc<AgentSummary>],
         liveness: &mut ReplicaLiveness,
-        retention: impl Fn(&AgentSummary) -> retention::RetentionPeriod,
+        retention: impl Fn(&AgentSummary) -> RetentionPeriod,
         now: (Instant, Timestamp),
     ) -> DueCleanup {
         let (instant, wall) = now;
@@ -122,6 +130,7 @@ impl CleanupPlanner {
             let disconnected: BTreeSet<_> = agents.iter().filter(|it| is_disconnected(it)).map(|it| key(it)).collect();
             self.needs_matching.retain(|agent| disconnected.contains(agent));
         }
+        self.next_pod_check.retain(|_, at| instant < *at);
         let mut tasks = Vec::new();
         for agent in agents.iter().filter(|agent| !agent.is_terminating) {
             let needs_matching = || self.needs_matching.contains(&key(agent));
@@ -131,6 +140,8 @@ impl CleanupPlanner {
                 tasks.push(CleanupTask::Delete(Arc::clone(agent)));
             } else if is_orphaned || is_outdated {
                 tasks.push(CleanupTask::UpdateStatus(Arc::clone(agent)));
+            } else if expires_with_pod(agent, &retention, wall) && !self.next_pod_check.contains_key(&key(agent)) {
+                tasks.push(CleanupTask::DeleteIfPodIsGone(Arc::clone(agent)));
             }
         }
         let expired = liveness.expired(instant).into_iter();
@@ -142,6 +153,12 @@ impl CleanupPlanner {
     pub fn skip_refused(&mut self, tasks: &mut Vec<CleanupTask>, now: Instant) {
         self.skipped_until.retain(|_, until| now < *until);
         tasks.retain(|task| !self.skipped_until.contains_key(&task.object()));
+    }
+
+    /// Records that these tasks start now.
+    pub fn record_start(&mut self, tasks: &[CleanupTask], now: Instant) {
+        let pod_checks = tasks.iter().filter(|task| matches!(task, CleanupTask::DeleteIfPodIsGone(_)));
+        self.next_pod_check.extend(pod_checks.map(|task| (task.object(), now + POD_CHECK_DELAY)));
     }
 
     /// Records that an object needs no further update.
@@ -170,6 +187,17 @@ impl CleanupPlanner {
         self.duplicated_since = since;
         surplus
     }
+}
+
+/// Returns whether the object must be deleted now if the agent's pod is gone. Objects that are kept forever stay.
+fn expires_with_pod(
+    agent: &AgentSummary,
+    retention: impl Fn(&AgentSummary) -> RetentionPeriod,
+    now: Timestamp,
+) -> bool {
+    agent.pod().is_some()
+        && is_expired(agent, |_| RetentionPeriod::For(POD_CHECK_DELAY), now)
+        && retention(agent) != RetentionPeriod::Always
 }
 
 /// Returns whether a session has claimed the agent before and the agent is not connected now. The leader may then write
@@ -262,17 +290,14 @@ mod tests {
         liveness: &mut ReplicaLiveness,
         now: Instant,
     ) -> Vec<String> {
-        let mut due = planner.due_tasks(
-            agents,
-            liveness,
-            |_| retention::RetentionPeriod::For(Duration::from_secs(86_400)),
-            (now, NOW),
-        );
+        let mut due =
+            planner.due_tasks(agents, liveness, |_| RetentionPeriod::For(Duration::from_secs(86_400)), (now, NOW));
         planner.skip_refused(&mut due.tasks, now);
         due.tasks
             .iter()
             .map(|task| match task {
                 CleanupTask::Delete(agent) => format!("delete {}", agent.namespace),
+                CleanupTask::DeleteIfPodIsGone(agent) => format!("check pod {}", agent.namespace),
                 CleanupTask::UpdateStatus(agent) => format!("update {}", agent.namespace),
                 CleanupTask::DeleteLease(lease, _) => format!("delete Lease {}", lease.name),
                 CleanupTask::DeleteEffectiveConfig(kept) => format!("delete Secret {}", kept.key.name),
@@ -371,7 +396,7 @@ mod tests {
         let due = CleanupPlanner::default().due_tasks(
             &agents([terminating]),
             &mut ReplicaLiveness::default(),
-            |_| retention::RetentionPeriod::For(Duration::ZERO),
+            |_| RetentionPeriod::For(Duration::ZERO),
             (Instant::now(), NOW),
         );
         assert_eq!(due.tasks, []);
@@ -381,9 +406,9 @@ mod tests {
     fn retention_period_starts_when_the_agent_disconnects() {
         let all = agents([agent(1, "shop", "False", 1)]);
         for (case, kept, expected) in [
-            ("over", retention::RetentionPeriod::For(Duration::from_secs(3_600)), 1),
-            ("not yet", retention::RetentionPeriod::For(Duration::from_secs(3_601)), 0),
-            ("for ever", retention::RetentionPeriod::Always, 0),
+            ("over", RetentionPeriod::For(Duration::from_secs(3_600)), 1),
+            ("not yet", RetentionPeriod::For(Duration::from_secs(3_601)), 0),
+            ("for ever", RetentionPeriod::Always, 0),
         ] {
             let due = CleanupPlanner::default().due_tasks(
                 &all,

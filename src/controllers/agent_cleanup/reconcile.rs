@@ -7,7 +7,10 @@ use std::{
 
 use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
-use k8s_openapi::api::{coordination::v1::Lease, core::v1::Secret};
+use k8s_openapi::api::{
+    coordination::v1::Lease,
+    core::v1::{Pod, Secret},
+};
 use kube::{
     Api, ResourceExt as _,
     api::{Patch, PatchParams},
@@ -81,11 +84,16 @@ fn plan_round(planner: &mut CleanupPlanner, liveness: &mut ReplicaLiveness, cont
     }
     planner.skip_refused(&mut due.tasks, now);
     due.tasks.truncate(MAX_TASKS_PER_ROUND);
+    planner.record_start(&due.tasks, now);
     due
 }
 
 /// Returns how long the last fleet of an agent keeps its object. If the fleet no longer exists, the default applies.
 fn retention_period(agent: &AgentSummary, objects: usize, context: &LeaderContext) -> RetentionPeriod {
+    if !context.scope.contains(&agent.namespace) {
+        // The leader cannot read the fleet.
+        return RetentionPeriod::Always;
+    }
     let name = agent.fleet.as_ref().or(agent.last_fleet.as_ref());
     let fleet = name.and_then(|name| context.fleets.store.get(&ObjectRef::new(name).within(&agent.namespace)));
     // An update may have disconnected the agent. The rollout and the user who investigates it need the object.
@@ -110,6 +118,7 @@ async fn apply(DueCleanup { tasks, gone_replicas }: DueCleanup, planner: &mut Cl
         let key = task.object();
         let result = match &task {
             CleanupTask::Delete(agent) => requests.write(delete::<Agent>(client, &key, &agent.resource_version)).await,
+            CleanupTask::DeleteIfPodIsGone(agent) => delete_if_pod_is_gone(context, agent, &key).await,
             CleanupTask::UpdateStatus(agent) => update_disconnected(context, agent, gone).await,
             CleanupTask::DeleteLease(_, version) => requests.write(delete::<Lease>(client, &key, version)).await,
             CleanupTask::DeleteEffectiveConfig(it) => requests.write(delete::<Secret>(client, &key, &it.version)).await,
@@ -128,6 +137,18 @@ async fn apply(DueCleanup { tasks, gone_replicas }: DueCleanup, planner: &mut Cl
         tracing::warn!(refused = refused.len(), %object, %error, "cannot clean up objects; this line shows the first");
     }
     refused.into_iter().for_each(|(object, _)| planner.record_refusal(object, now().instant));
+}
+
+/// Deletes an Agent object if its pod was deleted or replaced. Keeps it if the pod's namespace is not served, because the
+/// operator cannot read pods there.
+async fn delete_if_pod_is_gone(context: &Context, agent: &AgentSummary, key: &ObjectKey) -> Result<(), RequestError> {
+    let Some(pod) = agent.pod().filter(|pod| context.scope.contains(&pod.namespace)) else { return Ok(()) };
+    let pods: Api<Pod> = Api::namespaced(context.client.clone(), &pod.namespace);
+    let found = context.requests.send_after_pause(pods.get_metadata_opt(&pod.name)).await?;
+    if found.is_some_and(|found| found.metadata.uid.as_ref() == Some(&pod.uid)) {
+        return Ok(());
+    }
+    context.requests.write(delete::<Agent>(&context.client, key, &agent.resource_version)).await
 }
 
 /// Reads an Agent object and updates its status, because its last owner can no longer do so. Reading it first ensures

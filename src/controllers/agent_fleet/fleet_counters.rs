@@ -60,7 +60,7 @@ impl FleetCounters {
         let has_applied = is_comparable && is_true(agent.config_applied.as_ref());
         let is_present = agent.is_connected() || agent.is_reconnecting(RECONNECT_GRACE_PERIOD, now);
         self.present += i64::from(is_present);
-        counts.up_to_date += i64::from(has_applied);
+        counts.up_to_date += i64::from(has_applied && agent.is_connected());
         if is_comparable
             && is_present
             && let OfferProgress::Refused(refusal) = &agent.progress
@@ -182,8 +182,8 @@ pub mod tests {
             ("healthy", member(1), [1, 1, 1, 1, 0, 0]),
             ("not matched", with(member(1), 0, "False", "NoFleetSelects"), [0, 0, 0, 0, 0, 0]),
             ("in another namespace", elsewhere, [0, 0, 0, 0, 0, 0]),
-            ("disconnected", with(member(1), 1, "False", "ConnectionClosed"), [1, 0, 0, 1, 0, 0]),
-            ("its replica is gone", with(member(1), 1, "Unknown", "ReplicaGone"), [1, 0, 0, 1, 0, 0]),
+            ("disconnected", with(member(1), 1, "False", "ConnectionClosed"), [1, 0, 0, 0, 0, 0]),
+            ("its replica is gone", with(member(1), 1, "Unknown", "ReplicaGone"), [1, 0, 0, 0, 0, 0]),
             ("failed", with(member(1), 2, "False", "ConfigFailed"), [1, 1, 1, 0, 1, 0]),
             ("template failed", with(member(1), 2, "False", "TemplateFailed"), [1, 1, 1, 0, 1, 0]),
             ("applying", with(member(1), 2, "False", "Applying"), [1, 1, 1, 0, 0, 0]),

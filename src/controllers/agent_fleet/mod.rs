@@ -11,5 +11,6 @@ pub mod fleet_counters;
 mod plan;
 mod reconcile;
 pub mod rollout;
+mod warnings;
 
 pub(super) use reconcile::run;

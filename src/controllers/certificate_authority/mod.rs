@@ -7,7 +7,10 @@
 //! | Secret `opamp-server-tls` | the certificate of the OpAMP port | [`server_certificate`] |
 //! | ConfigMap `opamp-crl` | the revocation list | [`plan`] |
 //! | ConfigMap `opamp-client-cas` | the owner of each client CA | [`crate::certificates::client_ca_owners`] |
+//!
+//! [`copies`] also publishes the trusted CAs in each namespace with a fleet.
 
+pub(super) mod copies;
 pub(super) mod plan;
 mod reconcile;
 mod server_certificate;

@@ -17,6 +17,8 @@ pub struct ResourceServer {
     pub objects: BTreeMap<String, Value>,
     /// The method that the operator has no permission for, and the beginning of the paths.
     pub forbidden: Option<(Method, &'static str)>,
+    /// The namespace in which the operator may not list or watch.
+    pub forbidden_namespace: Option<&'static str>,
     /// The status code with which all requests fail, with a `Retry-After` of 7 s.
     pub failure: Option<u16>,
     /// The method, path and body of each write, in order.
@@ -172,6 +174,10 @@ async fn respond(
 ) -> u16 {
     let (parts, body) = request.into_parts();
     if parts.method == Method::GET && parts.uri.path().rsplit('/').nth(2) == Some("namespaces") {
+        if parts.uri.path().rsplit('/').nth(1) == server.lock().forbidden_namespace {
+            response.unbounded_send(failure(403, "Forbidden").1).unwrap();
+            return 403;
+        }
         server.lock().list_or_watch(parts.uri, response);
         return 200;
     }

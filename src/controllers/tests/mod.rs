@@ -1,6 +1,8 @@
 //! Tests the controllers together, with an API server in memory and a paused clock.
 
 mod api_server;
+mod namespaces;
+mod pods;
 mod remote_configs;
 mod rollouts;
 mod runtime;
@@ -40,6 +42,13 @@ struct World {
 impl World {
     /// Starts a leader with an empty API server.
     fn start() -> Self {
+        let world = Self::start_follower();
+        world.lead();
+        world
+    }
+
+    /// Starts a replica that is not the leader.
+    fn start_follower() -> Self {
         let server = Arc::default();
         let client = client(Arc::clone(&server));
         let (fleets, fleet_cache) =
@@ -47,8 +56,11 @@ impl World {
         let context = Arc::new(context(client, fleet_cache));
         tokio::spawn(fleets.run(CancellationToken::new()));
         tokio::spawn(context.agents.clone().run(context.watch_client.clone(), scope()));
-        tokio::spawn(reconcile_resources(Arc::clone(&context)));
         Self { server, context }
+    }
+
+    fn lead(&self) {
+        tokio::spawn(reconcile_resources(Arc::clone(&self.context)));
     }
 
     fn server(&self) -> MutexGuard<'_, ResourceServer> {

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Maximum number of undefined components that a revision reports.
-const MAX_WARNINGS: usize = 8;
+pub const MAX_WARNINGS: usize = 8;
 /// Maximum length of a warning in bytes. Component names can have any length.
 const MAX_WARNING_BYTES: usize = 1_000;
 /// Maximum length of a pipeline's name in a warning, in bytes. Each use of a component has a copy of the name.

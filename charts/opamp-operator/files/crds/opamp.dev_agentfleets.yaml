@@ -462,6 +462,8 @@ spec:
                       Agent object. The format is hours, minutes and seconds, such as `24h` or
                       `1h30m`; at least `10s`. `Never` keeps the object. If the agent returns
                       after the deletion, it gets a new object.
+                      Unless the value is `Never`, the operator deletes an Agent within
+                      minutes after the pod in its `status.connection.pod` is gone.
                       Default: `24h`.
                     maxLength: 32
                     minLength: 2
@@ -787,8 +789,8 @@ spec:
                     type: integer
                   upToDate:
                     description: |-
-                      Members that have applied the configuration of their revision, or for
-                      which it contains none.
+                      Connected members that have applied the configuration of their revision,
+                      or for which it contains none.
                     format: int64
                     minimum: 0
                     type: integer
@@ -1127,6 +1129,8 @@ spec:
                   Possible mistakes in the offered revision, at most 8: a pipeline uses a
                   component that no file of the fleet defines. Members still get the
                   revision, because a local file of the agent may define the component.
+                  A fleet also gets a warning if it accepts only ServiceAccounts and
+                  issues no certificates.
                 items:
                   maxLength: 2048
                   type: string

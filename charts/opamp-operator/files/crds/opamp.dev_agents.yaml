@@ -284,6 +284,28 @@ spec:
                     description: The method by which the agent has authenticated, such as `Anonymous`.
                     maxLength: 64
                     type: string
+                  pod:
+                    description: |-
+                      The agent's pod, if it has joined with the ServiceAccount token of a
+                      pod. It stays when the agent switches to its own certificate.
+                    properties:
+                      name:
+                        description: The name of the pod.
+                        maxLength: 253
+                        type: string
+                      namespace:
+                        description: The namespace of the pod.
+                        maxLength: 63
+                        type: string
+                      uid:
+                        description: The `metadata.uid` of the pod.
+                        maxLength: 64
+                        type: string
+                    required:
+                    - name
+                    - namespace
+                    - uid
+                    type: object
                   remoteAddress:
                     description: The address and port from which the agent connects.
                     maxLength: 128

@@ -209,6 +209,13 @@ impl Session {
         is_due
     }
 
+    /// Sends the offer of this kind once more, because the caller knows that the agent has lost it.
+    pub fn repeat_lost_offer(&mut self, kind: OfferKind) {
+        let history = self.offers[kind].get_or_insert_default();
+        history.delivered = None;
+        history.reoffer();
+    }
+
     /// Returns the offer that an agent without status reports has probably applied: the agent sent another message on
     /// the same channel after it, even if only to disconnect. The caller stores the hash for the next process;
     /// [`Changed`] shows when it is new. Returns `None` for an agent that reports the status.

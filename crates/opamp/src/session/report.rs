@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     capabilities::CapabilitySet,
-    messages::{AgentCapabilities as Capability, AgentToServer, AvailableComponents},
+    messages::{AgentCapabilities as Capability, AgentToServer, AvailableComponents, ComponentHealth},
     offers::{OfferKind, history::OfferDelivery, status::HASH_LIMIT},
     reports::{self, ComponentsSummary, EffectiveConfigText},
     text::shorten,
@@ -39,7 +39,7 @@ impl Session {
         self.update_full_state_request(&mut message, order, now);
         self.apply_components(message.available_components.as_ref(), effects);
         let record = &mut self.record;
-        if let Some(health) = &message.health {
+        if let Some(health) = reported_health(&message, record.capabilities) {
             let changed = match (record.health.as_ref().is_none_or(|previous| previous.healthy), health.healthy) {
                 (true, false) => Changed::Failure,
                 (false, true) => Changed::Connection,
@@ -116,6 +116,17 @@ impl Session {
             self.components_request.close();
         }
     }
+}
+
+/// Returns the health in a message, unless it is a placeholder.
+///
+/// To apply connection settings, the supervisor starts a new client with an empty `ComponentHealth`, which means
+/// `healthy: false`. Each full report repeats it until the collector's health changes, also to replicas that know
+/// nothing of the offer.
+fn reported_health(message: &AgentToServer, capabilities: CapabilitySet) -> Option<&ComponentHealth> {
+    let may_be_new_client =
+        message.agent_description.is_some() && capabilities.has(Capability::AcceptsOpAmpConnectionSettings);
+    message.health.as_ref().filter(|health| !may_be_new_client || **health != ComponentHealth::default())
 }
 
 /// Returns whether a message contains all parts that these capabilities promise (AMB-01).

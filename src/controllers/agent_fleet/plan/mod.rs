@@ -17,6 +17,7 @@ use super::{
         planner::{RolloutInputs, RolloutPlan, advance},
         readiness,
     },
+    warnings::warnings,
 };
 use crate::{
     agent_status::agent_summary::AgentSummary,
@@ -32,7 +33,6 @@ use crate::{
     revisions::{
         compile::{CompilationResult, FleetFault},
         revision_secret::revision_secret_name,
-        validation::collector_config::Warning,
     },
 };
 
@@ -97,8 +97,7 @@ pub fn plan(
     {
         // The revision is new, a user has deleted its Secret, or the content of the Secret is not checked yet.
         create = (!is_stored(update)).then(|| compiled.revision.to_secret(fleet));
-        let warning = |Warning { remote_config, message }: &Warning| format!("RemoteConfig {remote_config}, {message}");
-        status.warnings = compiled.warnings.iter().map(warning).collect();
+        status.warnings = warnings(fleet, compiled);
     }
     status.observed_generation = fleet.metadata.generation.unwrap_or_default();
     let findings = readiness_conditions(&reasons(fleet, observed, &status, wanted.err().unwrap_or_default(), reason));
