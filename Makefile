@@ -22,6 +22,11 @@ tools: ## List missing tools, and how to install them
 build: ## Build the operator without optimisation
 	cargo build --locked
 
+# With a test target, cargo selects the same features as for the tests, and builds no dependency a second time.
+.PHONY: plugin
+plugin: ## Build kubectl-opamp without optimisation, for the tests
+	cargo build --locked --workspace --bin kubectl-opamp --test e2e
+
 # Only the last step gets the flag. RUSTFLAGS would build all dependencies a second time.
 .PHONY: dist
 dist: ## Build the static release binary dist/opamp-operator (OPAMP_OPERATOR_BIN=file: use this one)
@@ -83,12 +88,12 @@ controlplane: ## Build etcd, kube-apiserver and kube-controller-manager if they 
 	@tests/controlplane/build.sh
 
 .PHONY: chart
-chart: controlplane ## Test the chart, the alerts, the dashboard, the GitOps files and the release workflow
+chart: controlplane ## Test the chart, the alerts, the dashboard, the GitOps files, the krew manifest and the release workflow
 	actionlint .github/workflows/*.yaml
 	cd tests/delivery && go vet ./... && go test -count 1 -skip TestLifeCycle ./...
 
 .PHONY: pods
-pods: image ## Test install, upgrade, rollback and uninstall in real pods; needs root (KIND=name: use this empty kind cluster)
+pods: image plugin ## Test install, upgrade, rollback and uninstall in real pods; needs root (KIND=name: use this empty kind cluster)
 	KIND='$(KIND)' tests/delivery/pods.sh
 
 .PHONY: integration
@@ -96,7 +101,7 @@ integration: controlplane ## Run tests with a real API server (OPAMP_TEST_KUBECO
 	cargo test --locked --workspace --test integration
 
 .PHONY: e2e
-e2e: controlplane dist ## Run end-to-end tests with real agents, about 15 minutes (TEST=name: only these tests)
+e2e: controlplane dist plugin ## Run end-to-end tests with real agents, about 15 minutes (TEST=name: only these tests)
 	tests/controlplane/certmanager.sh > /dev/null
 	clients=$$(tests/e2e/clients.sh) && eval "$$clients" && \
 	  OPAMP_OPERATOR_BIN='$(OPERATOR)' cargo test --locked --workspace --test e2e -- --nocapture --test-threads 200 $(TEST)

@@ -31,7 +31,7 @@ pub mod fleets;
 pub mod kubernetes;
 mod log_limiter;
 pub mod probe;
-mod revisions;
+pub mod revisions;
 pub mod run;
 
 #[cfg(test)]

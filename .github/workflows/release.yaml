@@ -62,6 +62,7 @@ jobs:
       with: {persist-credentials: false}
     - run: docker build -t opamp-operator . && docker run --rm opamp-operator version
 
+  # The plugin uses the operator's library, which compiles only for Unix.
   plugin:
     strategy:
       matrix:
@@ -70,25 +71,19 @@ jobs:
         - {platform: linux-arm64, runner: ubuntu-24.04-arm}
         - {platform: darwin-amd64, runner: macos-15-intel}
         - {platform: darwin-arm64, runner: macos-15}
-        - {platform: windows-amd64, runner: windows-2025, suffix: .exe}
     runs-on: ${{ matrix.runner }}
     env:
-      BINARY: kubectl-opamp${{ matrix.suffix }}
       # On Linux, a static binary also runs with an older glibc.
       FLAGS: ${{ startsWith(matrix.platform, 'linux') && '-Ctarget-feature=+crt-static' || '' }}
-      # The Windows runner has no assembler for the cryptography library.
-      AWS_LC_SYS_PREBUILT_NASM: "1"
     steps:
-    - name: Allow symbolic links on Windows
-      run: git config --global core.symlinks true
     - uses: actions/checkout@v5
       with: {persist-credentials: false}
     - name: Build the plugin
       run: |
         cargo rustc --release --locked -p kubectl-opamp --bin kubectl-opamp -- ${FLAGS:+"$FLAGS"}
-        "target/release/$BINARY" --help
+        target/release/kubectl-opamp --help
         mkdir -p out/release
-        tar -czf out/release/kubectl-opamp-${{ matrix.platform }}.tar.gz LICENSE -C target/release "$BINARY"
+        tar -czf out/release/kubectl-opamp-${{ matrix.platform }}.tar.gz LICENSE -C target/release kubectl-opamp
     - uses: actions/upload-artifact@v4
       with: {name: "plugin-${{ matrix.platform }}", path: out}
 
@@ -131,6 +126,7 @@ jobs:
       env:
         GH_TOKEN: ${{ github.token }}
       run: |
+        ../../config/krew/manifest.sh "$GITHUB_REF_NAME" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" . > opamp.yaml
         sha256sum -- * > SHA256SUMS
         cosign sign-blob --yes --bundle SHA256SUMS.bundle SHA256SUMS
         gh release create "$GITHUB_REF_NAME" --verify-tag --notes "Image: $IMAGE. CHANGELOG.md lists the changes." ./*

@@ -83,7 +83,9 @@ impl AttributeSelector {
 }
 
 impl AttributeRequirement {
-    fn matches(&self, value: Option<&str>) -> bool {
+    /// Returns whether the value of the attribute meets the requirement.
+    #[must_use]
+    pub fn matches(&self, value: Option<&str>) -> bool {
         let listed = || value.is_some_and(|value| self.values.iter().any(|listed| listed == value));
         match self.operator {
             AttributeOperator::In => listed(),

@@ -88,6 +88,7 @@ impl Credentials {
     }
 
     /// Reads a Secret of the type [`CREDENTIALS_TYPE`]. Returns `None` if no fleet owns it. Ignores unknown keys.
+    #[must_use]
     pub fn from_secret(secret: &Secret) -> Option<Self> {
         let owners = secret.owner_references();
         let kind = AgentFleet::kind(&());

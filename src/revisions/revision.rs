@@ -190,6 +190,7 @@ impl Revision {
     /// Returns the canonical form: JSON without whitespace, with fields in declaration order, map keys in sorted order
     /// and bodies in base64. Equal revisions produce equal bytes on every replica.
     #[must_use]
+    #[expect(clippy::missing_panics_doc, reason = "serialization cannot fail")]
     pub fn canonical(&self) -> Vec<u8> {
         #[expect(clippy::expect_used, reason = "strings, lists and maps with string keys are always JSON")]
         serde_json::to_vec(self).expect("a revision is JSON")

@@ -64,8 +64,8 @@ func commands(t *testing.T, page, title string) (lines []string) {
 
 func follow(t *testing.T, page, title string) {
 	for _, command := range commands(t, page, title) {
-		// pods.sh has built the same Dockerfile, and has loaded the image under the same name.
-		if strings.HasPrefix(command, "docker build ") || strings.HasPrefix(command, "kind load ") {
+		// pods.sh has built the same Dockerfile, and has loaded the image under the same name. It also provides the plugin.
+		if strings.HasPrefix(command, "docker build ") || strings.HasPrefix(command, "kind load ") || strings.HasPrefix(command, "cargo install ") {
 			continue
 		}
 		t.Logf("$ %s\n%s", command, run(t, command))
@@ -77,6 +77,7 @@ func quickStart(t *testing.T) {
 	waitFor(t, operatorLog, `outcome="granted" method="ServiceAccount"`)
 	waitFor(t, collector+`'{..conditions[?(@.type=="ConfigApplied")].status}'`, "^True$")
 	waitFor(t, collectorLog, "data points")
+	waitFor(t, "kubectl opamp status", `telemetry +edge +\w+ +\S+ +1 +1 `)
 	follow(t, "docs/quickstart.md", "Look at the result")
 }
 

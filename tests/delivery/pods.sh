@@ -5,6 +5,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cp ../../dist/image.tar "$work"
+(cd ../.. && install -D "${CARGO_TARGET_DIR:-target}/debug/kubectl-opamp" "$work/bin/kubectl-opamp")
+export PATH=$work/bin:$PATH
 ./images.sh tests "$work"
 # The local node has no network for Go modules, so the test is compiled first.
 go test -c -o "$work/test"

@@ -1,0 +1,196 @@
+//! Finds, watches and changes objects in the cluster.
+//!
+//! Without `--namespace`, commands that only read search all namespaces. Commands that write never leave the namespace
+//! of the context, so that they cannot change another team's object with the same name.
+
+use std::{fmt::Debug, path::PathBuf, sync::Arc};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::{StreamExt as _, future::ready, stream::BoxStream};
+use k8s_openapi::NamespaceResourceScope;
+use kube::{
+    Api, Client, Config, Resource, ResourceExt as _,
+    api::{ListParams, Patch, PatchParams},
+    config::{KubeConfigOptions, Kubeconfig},
+    runtime::{WatchStreamExt as _, reflector, watcher},
+};
+use opamp::{InstanceUid, reports::Attributes};
+use opamp_operator::api::{agent::Agent, agent_fleet::AgentFleet};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::terminal::note;
+
+/// Flux removes the fields of all managers whose names begin with `kubectl`.
+const FIELD_MANAGER: &str = "opamp-plugin";
+/// The page size of kubectl.
+const PAGE_SIZE: u32 = 500;
+/// A conflict usually comes from a status update, so the next attempt succeeds.
+const PATCH_ATTEMPTS: usize = 10;
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Cluster options")]
+pub(crate) struct ClusterArguments {
+    /// The namespace. Default: all for commands that only read, otherwise the namespace of the context.
+    #[arg(short, long, global = true)]
+    pub namespace: Option<String>,
+    /// Read all namespaces, and fail if that is not permitted.
+    #[arg(short = 'A', long, global = true)]
+    all_namespaces: bool,
+    /// The kubeconfig context.
+    #[arg(long, global = true)]
+    context: Option<String>,
+    /// The kubeconfig file.
+    #[arg(long, global = true, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+}
+
+pub(crate) trait NamespacedKind:
+    Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+impl<K> NamespacedKind for K where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + Debug
+        + DeserializeOwned
+        + Send
+        + Sync
+        + 'static
+{
+}
+
+pub(crate) struct Cluster<'a> {
+    client: Client,
+    arguments: &'a ClusterArguments,
+}
+
+impl<'a> Cluster<'a> {
+    pub async fn connect(arguments: &'a ClusterArguments) -> Result<Self> {
+        let options = KubeConfigOptions { context: arguments.context.clone(), ..KubeConfigOptions::default() };
+        let config = match (&arguments.kubeconfig, &arguments.context) {
+            (Some(file), _) => Config::from_custom_kubeconfig(Kubeconfig::read_from(file)?, &options).await?,
+            (None, Some(_)) => Config::from_kubeconfig(&options).await?,
+            (None, None) => Config::infer().await?,
+        };
+        Ok(Self { client: config.try_into()?, arguments })
+    }
+
+    fn namespace(&self) -> &str {
+        self.arguments.namespace.as_deref().unwrap_or_else(|| self.client.default_namespace())
+    }
+
+    /// Returns the API for a command that writes.
+    pub fn writable<K: NamespacedKind>(&self) -> Result<Api<K>> {
+        ensure!(!self.arguments.all_namespaces, "this command works in one namespace; use -n instead of -A");
+        Ok(Api::namespaced(self.client.clone(), self.namespace()))
+    }
+
+    /// Returns the API for a command that only reads.
+    pub async fn readable<K: NamespacedKind>(&self) -> Result<Api<K>> {
+        let ClusterArguments { namespace, all_namespaces, .. } = self.arguments;
+        let api = if namespace.is_some() && !all_namespaces { self.writable()? } else { Api::all(self.client.clone()) };
+        match api.list_metadata(&ListParams::default().limit(1)).await {
+            Ok(_) => Ok(api),
+            Err(kube::Error::Api(status)) if status.code == 403 && namespace.is_none() && !all_namespaces => {
+                note(&format!("You may not list {} in all namespaces. Using {}.", K::plural(&()), self.namespace()));
+                self.writable()
+            }
+            Err(kube::Error::Api(status)) if status.code == 404 => {
+                bail!("the cluster does not know the kind {}; install opamp-operator", K::kind(&()))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the API for the namespace of an object.
+    pub fn beside<K: NamespacedKind>(&self, object: &impl Resource) -> Api<K> {
+        Api::namespaced(self.client.clone(), &object.namespace().unwrap_or_default())
+    }
+
+    pub async fn find_fleet(&self, name: &str) -> Result<AgentFleet> {
+        only(name, list(&self.readable().await?, &format!("metadata.name={name}")).await?)
+    }
+
+    /// Finds an agent by its instance UID or its `host.name`.
+    pub async fn find_agent(&self, name: &str) -> Result<Agent> {
+        let api = self.readable().await?;
+        if InstanceUid::from_name(name).is_some() {
+            return only(name, list(&api, &format!("metadata.name={name}")).await?);
+        }
+        let mut agents = list(&api, "").await?;
+        agents.retain(|agent| attributes(agent).get("host.name") == Some(name));
+        only(name, agents)
+    }
+}
+
+fn only<K: NamespacedKind>(name: &str, mut found: Vec<K>) -> Result<K> {
+    let choices: Vec<_> = found.iter().take(5).map(as_arguments).collect();
+    ensure!(found.len() < 2, "{} {} match {name}; choose one: {}", found.len(), K::plural(&()), choices.join(", "));
+    found.pop().with_context(|| format!("{} {name} not found; see: kubectl get {} -A", K::kind(&()), K::plural(&())))
+}
+
+/// Returns the arguments that name an object in a command.
+pub(crate) fn as_arguments(object: &impl Resource) -> String {
+    format!("{} -n {}", object.name_any(), object.namespace().unwrap_or_default())
+}
+
+pub(crate) fn attributes(agent: &Agent) -> Attributes {
+    let reported = agent.status.as_ref().and_then(|status| status.attributes.clone()).unwrap_or_default();
+    Attributes {
+        identifying: reported.identifying.into_iter().collect(),
+        non_identifying: reported.non_identifying.into_iter().collect(),
+    }
+}
+
+pub(crate) async fn get<K: NamespacedKind>(api: &Api<K>, name: &str) -> Result<K> {
+    let namespace = api.namespace().unwrap_or_default();
+    api.get_opt(name).await?.with_context(|| format!("{} {name} not found in namespace {namespace}", K::kind(&())))
+}
+
+/// Lists the objects that match a field selector.
+pub(crate) async fn list<K: NamespacedKind>(api: &Api<K>, fields: &str) -> Result<Vec<K>> {
+    let (mut objects, mut parameters) = (Vec::new(), ListParams::default().fields(fields).limit(PAGE_SIZE));
+    loop {
+        let page = api.list(&parameters).await?;
+        objects.extend(page.items);
+        parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if parameters.continue_token.is_none() {
+            return Ok(objects);
+        }
+    }
+}
+
+/// Yields all objects that match a field selector, after each change. Continues after errors.
+pub(crate) fn watch<K: NamespacedKind>(api: Api<K>, fields: &str) -> BoxStream<'static, watcher::Result<Vec<K>>> {
+    let (store, writer) = reflector::store();
+    let events = watcher(api, watcher::Config::default().fields(fields)).default_backoff().reflect(writer);
+    let changes =
+        events.filter(|event| ready(!matches!(event, Ok(watcher::Event::Init | watcher::Event::InitApply(_)))));
+    let sorted = move || {
+        let mut objects: Vec<K> = store.state().into_iter().map(Arc::unwrap_or_clone).collect();
+        objects.sort_by_cached_key(|object| (object.namespace(), object.name_any()));
+        objects
+    };
+    changes.map(move |event| event.map(|_| sorted())).boxed()
+}
+
+/// Applies the merge patch that `decide` returns for an object. Decides again if the object has changed in between.
+pub(crate) async fn patch<K: NamespacedKind>(
+    api: &Api<K>,
+    name: &str,
+    decide: impl Fn(&K) -> Result<Value>,
+) -> Result<K> {
+    let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
+    for _ in 0..PATCH_ATTEMPTS {
+        let object = get(api, name).await?;
+        let mut change = decide(&object)?;
+        change["metadata"]["resourceVersion"] = json!(object.resource_version());
+        match api.patch(name, &parameters, &Patch::Merge(change)).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            result => return Ok(result?),
+        }
+    }
+    bail!("{} {name} changes too often; try again", K::kind(&()))
+}

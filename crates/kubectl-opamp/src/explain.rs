@@ -1,0 +1,121 @@
+//! `explain agent`: why an agent has its fleet and its configuration. Reads no Secrets, so the role `view` is enough.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use kube::ResourceExt as _;
+use opamp::reports::Attributes;
+use opamp_operator::api::{
+    agent::{Agent, AgentStatus},
+    agent_fleet::AgentFleet,
+    condition::{self, ConditionType},
+    reasons::AgentReason,
+    selector::AttributeSelector,
+};
+
+use crate::{
+    cluster::{Cluster, as_arguments, attributes, list},
+    terminal::{BOLD, PLAIN, Page, RED, table},
+};
+
+#[derive(clap::Subcommand)]
+pub(crate) enum ExplainCommand {
+    /// Show the identity, fleet and configuration of an agent, and what to do next.
+    Agent {
+        /// The instance UID or the host.name of the agent.
+        name: String,
+    },
+}
+
+pub(crate) async fn run(ExplainCommand::Agent { name }: &ExplainCommand, cluster: &Cluster<'_>) -> Result<ExitCode> {
+    let agent = cluster.find_agent(name).await?;
+    let mut fleets = list(&cluster.beside(&agent), "").await?;
+    // An agent that no fleet selects may have its object in the operator's namespace.
+    if fleets.is_empty() {
+        fleets = list(&cluster.readable().await?, "").await?;
+    }
+    render(&agent, &fleets).print()?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn render(agent: &Agent, fleets: &[AgentFleet]) -> Page {
+    let (mut page, attributes, status) = (Page::default(), attributes(agent), agent.status.clone().unwrap_or_default());
+    let [service, version, host] =
+        ["service.name", "service.version", "host.name"].map(|key| attributes.get(key).unwrap_or("?"));
+    page.styled(BOLD, format!("{}  {service} {version} on {host}", agent.name_any()));
+    page.field("Namespace", agent.namespace().unwrap_or_default());
+    if let Some(connection) = &status.connection {
+        page.field("Identity", format!("{} from {}", connection.identity, connection.remote_address));
+    }
+    let own = fleets.iter().find(|fleet| fleet.metadata.name == status.fleet && fleet.namespace() == agent.namespace());
+    add_fleets(&mut page, own, fleets, &attributes);
+    page.field("Revision", status.revision.as_ref().map_or("", |revision| &revision.hash));
+    for entry in own.iter().flat_map(|fleet| &fleet.spec.remote_configs) {
+        match entry.selector.as_ref().and_then(|selector| mismatch(selector, &attributes)) {
+            None => page.field("Config", &entry.name),
+            Some(why) => page.field("Config", format!("not {}: {why}", entry.name)),
+        }
+    }
+    add_conditions(&mut page, &status);
+    page.field("Next", next_step(agent, &status).unwrap_or_default());
+    page
+}
+
+fn add_fleets(page: &mut Page, own: Option<&AgentFleet>, fleets: &[AgentFleet], attributes: &Attributes) {
+    page.field(
+        "Fleet",
+        own.map_or_else(|| "none".into(), |own| format!("{}, priority {}", own.name_any(), own.spec.priority)),
+    );
+    for other in fleets.iter().filter(|fleet| own.is_none_or(|own| own.metadata != fleet.metadata)) {
+        let why = mismatch(&other.spec.selector, attributes).unwrap_or_else(|| match own {
+            Some(_) => format!("its selector also matches, priority {}", other.spec.priority),
+            None => "its selector matches; check that spec.enrollment admits this identity".into(),
+        });
+        page.field("", format!("not {}: {why}", other.name_any()));
+    }
+}
+
+/// Describes the first requirement of a selector that the agent does not meet.
+fn mismatch(selector: &AttributeSelector, attributes: &Attributes) -> Option<String> {
+    let values = selector.match_attributes.iter().filter(|(key, value)| attributes.get(key) != Some(value));
+    let values = values.map(|(key, value)| (key, format!("{key}={value}")));
+    let expressions = selector.match_expressions.iter().filter(|it| !it.matches(attributes.get(&it.key)));
+    let expressions = expressions.map(|it| (&it.key, format!("{} {:?} {}", it.key, it.operator, it.values.join(","))));
+    let (key, required) = values.chain(expressions).next()?;
+    Some(format!("it needs {}, the agent reports {}", required.trim_end(), attributes.get(key).unwrap_or("no value")))
+}
+
+fn add_conditions(page: &mut Page, status: &AgentStatus) {
+    // `Ready` repeats one of the others.
+    let conditions = status.conditions.iter().filter(|it| it.type_ != ConditionType::Ready.as_str());
+    let rows = conditions.clone().map(|it| {
+        [
+            it.type_.clone(),
+            it.status.clone(),
+            it.reason.clone(),
+            it.last_transition_time.0.to_string(),
+            it.message.clone(),
+        ]
+    });
+    let styles = [BOLD].into_iter().chain(conditions.map(|it| if it.status == "False" { RED } else { PLAIN }));
+    page.line("");
+    styles
+        .zip(table(["CONDITION", "STATUS", "REASON", "SINCE", "MESSAGE"], rows))
+        .for_each(|(style, line)| page.styled(style, line));
+    page.line("");
+    for component in status.health.iter().flat_map(|health| &health.unhealthy_components) {
+        page.field("Unhealthy", format!("{}: {}", component.path, component.last_error));
+    }
+}
+
+fn next_step(agent: &Agent, status: &AgentStatus) -> Option<String> {
+    let ready = condition::find(&status.conditions, ConditionType::Ready)?;
+    let reason = *AgentReason::ALL.iter().find(|reason| reason.declaration().name == ready.reason)?;
+    Some(if reason == AgentReason::PendingApproval {
+        format!("Check the identity, then: kubectl opamp approve {}", as_arguments(agent))
+    } else if reason == AgentReason::ConfigFailed {
+        format!("Correct the configuration. See the last change: kubectl opamp diff agent {}", as_arguments(agent))
+    } else {
+        reason.declaration().remedy.into()
+    })
+}

@@ -1,0 +1,159 @@
+//! `status`: all fleets and their problems.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::builder::styling::Style;
+use futures::StreamExt as _;
+use kube::ResourceExt as _;
+use opamp_operator::api::{
+    agent::Agent,
+    agent_fleet::{AgentFleet, AgentFleetStatus},
+    condition::{self, ConditionType},
+    reasons::{FleetReason, ReadinessReason as _},
+};
+
+use crate::{
+    cluster::{Cluster, as_arguments, list, watch},
+    terminal::{BOLD, GREEN, Page, RED, YELLOW, count, table},
+};
+
+const WITHOUT_FLEET: &str = "status.fleet=";
+/// Agents usually fail for the same reason, so a few examples are enough.
+const SHOWN_FAILURES: usize = 3;
+
+#[derive(clap::Args)]
+pub(crate) struct StatusArguments {
+    /// Follow changes.
+    #[arg(short, long)]
+    watch: bool,
+}
+
+pub(crate) async fn run(arguments: &StatusArguments, cluster: &Cluster<'_>) -> Result<ExitCode> {
+    let (fleet_api, agent_api) = (cluster.readable().await?, cluster.readable().await?);
+    let (mut fleets, mut unmatched) = (list(&fleet_api, "").await?, list(&agent_api, WITHOUT_FLEET).await?);
+    let mut screen = render(&fleets, &unmatched);
+    screen.print()?;
+    if !arguments.watch {
+        let has_fault = fleets.iter().any(|fleet| FleetSummary::of(fleet).health == FleetHealth::Faulty);
+        return Ok(u8::from(has_fault).into());
+    }
+    let (mut fleet_changes, mut agent_changes) = (watch(fleet_api, ""), watch(agent_api, WITHOUT_FLEET));
+    loop {
+        let result = tokio::select! {
+            Some(changed) = fleet_changes.next() => changed.map(|changed| fleets = changed),
+            Some(changed) = agent_changes.next() => changed.map(|changed| unmatched = changed),
+        };
+        let mut page = render(&fleets, &unmatched);
+        if let Err(error) = result {
+            page.styled(YELLOW, format!("Retrying after an error: {error}"));
+        }
+        screen.redraw(page)?;
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum FleetHealth {
+    Ready,
+    InProgress,
+    Faulty,
+}
+
+impl FleetHealth {
+    pub fn style(self) -> Style {
+        match self {
+            Self::Ready => GREEN,
+            Self::InProgress => YELLOW,
+            Self::Faulty => RED,
+        }
+    }
+}
+
+/// The most important condition of a fleet.
+pub(crate) struct FleetSummary<'a> {
+    pub health: FleetHealth,
+    pub reason: &'a str,
+    pub message: &'a str,
+    pub remedy: &'a str,
+}
+
+impl<'a> FleetSummary<'a> {
+    pub fn of(fleet: &'a AgentFleet) -> Self {
+        let status =
+            fleet.status.as_ref().filter(|status| Some(status.observed_generation) == fleet.metadata.generation);
+        let find = |kind| condition::find(&status?.conditions, kind);
+        let Some(found) = find(ConditionType::Stalled).or_else(|| find(ConditionType::Ready)) else {
+            return Self {
+                health: FleetHealth::InProgress,
+                reason: "NotObserved",
+                message: "The operator has not seen the latest change.",
+                remedy: "If this lasts, check that the operator runs and manages this namespace.",
+            };
+        };
+        let reason = FleetReason::ALL.iter().find(|reason| reason.declaration().name == found.reason);
+        let health = match reason {
+            Some(FleetReason::Completed) => FleetHealth::Ready,
+            Some(FleetReason::RollingOut) => FleetHealth::InProgress,
+            Some(_) | None => FleetHealth::Faulty,
+        };
+        let remedy = reason.map_or("", |reason| reason.declaration().remedy);
+        Self { health, reason: &found.reason, message: &found.message, remedy }
+    }
+}
+
+pub(crate) fn render(fleets: &[AgentFleet], unmatched: &[Agent]) -> Page {
+    let mut page = Page::default();
+    let header = ["NAMESPACE", "FLEET", "STATE", "REVISION", "AGENTS", "CONNECTED", "HEALTHY", "UP-TO-DATE", "FAILED"];
+    let lines = table(header, fleets.iter().map(row));
+    page.styled(BOLD, if fleets.is_empty() { "No fleets found." } else { &lines[0] });
+    for (fleet, line) in fleets.iter().zip(&lines[1..]) {
+        page.styled(FleetSummary::of(fleet).health.style(), line);
+        details(fleet).iter().for_each(|detail| page.line(format!("  {detail}")));
+    }
+    if let Some(example) = unmatched.first() {
+        let agents = count(unmatched.len(), "agent");
+        page.styled(YELLOW, format!("{agents} without a fleet: kubectl opamp explain agent {}", as_arguments(example)));
+    }
+    page
+}
+
+fn row(fleet: &AgentFleet) -> [String; 9] {
+    let (summary, status) = (FleetSummary::of(fleet), fleet.status.clone().unwrap_or_default());
+    let agents = status.agents.unwrap_or_default();
+    [
+        fleet.namespace().unwrap_or_default(),
+        fleet.name_any(),
+        if summary.health == FleetHealth::Ready { "Ready" } else { summary.reason }.into(),
+        status.current_revision.unwrap_or_else(|| "<none>".into()),
+        agents.matched.to_string(),
+        agents.connected.to_string(),
+        agents.healthy.to_string(),
+        agents.up_to_date.to_string(),
+        agents.failed.to_string(),
+    ]
+}
+
+fn details(fleet: &AgentFleet) -> Vec<String> {
+    let (summary, status) = (FleetSummary::of(fleet), fleet.status.clone().unwrap_or_default());
+    let mut lines: Vec<_> = failures(&status).map(|failure| format!("Failed: {failure}")).collect();
+    lines.extend(status.warnings.iter().map(|warning| format!("Warning: {warning}")));
+    if summary.health != FleetHealth::Ready {
+        lines.insert(0, summary.message.into());
+    }
+    if !summary.remedy.is_empty() {
+        lines.push(format!("Next: {}", summary.remedy));
+    }
+    if let Some(pending @ 1..) = status.agents.and_then(|agents| agents.pending_approval) {
+        let namespace = fleet.namespace().unwrap_or_default();
+        lines.push(format!("{pending} waiting for approval: kubectl opamp approve -n {namespace}"));
+    }
+    lines
+}
+
+/// Describes some of the agents that failed.
+pub(crate) fn failures(status: &AgentFleetStatus) -> impl Iterator<Item = String> {
+    status.failures.iter().take(SHOWN_FAILURES).map(|failure| {
+        let host = failure.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
+        format!("{}{host}: {}", failure.agent, failure.message)
+    })
+}

@@ -1,0 +1,139 @@
+//! Tests what the commands print and decide, without a cluster.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use clap::CommandFactory as _;
+use opamp_operator::{
+    api::{
+        agent::{Access, Agent},
+        agent_fleet::AgentFleet,
+    },
+    revisions::revision::Revision,
+};
+use serde_json::{Value, from_value, json};
+
+use super::*;
+use crate::status::{FleetHealth, FleetSummary};
+
+const UID: &str = "01900000-0000-7000-8000-000000000007";
+
+fn not_ready(reason: &str) -> Value {
+    json!([{"type": "Ready", "status": "False", "reason": reason, "message": "why", "lastTransitionTime": "2027-01-01T00:00:00Z"}])
+}
+
+pub(crate) fn fleet(reason: &str) -> AgentFleet {
+    let windows = json!({"matchExpressions": [{"key": "os.type", "operator": "In", "values": ["windows"]}]});
+    let fleet = json!({
+        "metadata": {"name": "edge", "namespace": "shops", "generation": 2},
+        "spec": {
+            "selector": {"matchAttributes": {"service.name": "otelcol", "os.type": "linux", "site": "${env:A}"}},
+            "remoteConfigs": [{"name": "base"}, {"name": "events", "selector": windows}],
+        },
+        "status": {"observedGeneration": 2, "conditions": not_ready(reason)},
+    });
+    from_value(fleet).unwrap()
+}
+
+fn agent() -> Agent {
+    let attributes = json!({"nonIdentifying": {"host.name": "host-7", "os.type": "linux"}});
+    let status = json!({"fleet": "edge", "attributes": attributes, "conditions": not_ready("ConfigFailed")});
+    from_value(json!({"metadata": {"name": UID, "namespace": "shops"}, "spec": {}, "status": status})).unwrap()
+}
+
+pub(crate) fn assert_contains(text: &impl ToString, parts: &[&str]) {
+    let text = text.to_string();
+    parts.iter().for_each(|part| assert!(text.contains(part), "{part:?} is not in:\n{text}"));
+}
+
+#[test]
+fn flags_do_not_conflict() {
+    PluginArguments::command().debug_assert();
+}
+
+#[test]
+fn running_rollout_is_not_a_fault() {
+    for (reason, generation, expected) in [
+        ("Completed", 2, FleetHealth::Ready),
+        ("Completed", 3, FleetHealth::InProgress),
+        ("RollingOut", 2, FleetHealth::InProgress),
+        ("RemoteConfigNotReady", 2, FleetHealth::Faulty),
+        ("FromANewerOperator", 2, FleetHealth::Faulty),
+    ] {
+        let mut fleet = fleet(reason);
+        fleet.metadata.generation = Some(generation);
+        assert_eq!(FleetSummary::of(&fleet).health, expected, "{reason}, generation {generation}");
+    }
+}
+
+#[test]
+fn status_shows_the_problem_and_the_next_step() {
+    let unmatched = format!("1 agent without a fleet: kubectl opamp explain agent {UID} -n shops");
+    let page = status::render(&[fleet("FileNameClash")], &[agent()]);
+    assert_contains(&page, &["shops       edge    FileNameClash", "\n  why\n  Next: Rename", &unmatched]);
+}
+
+#[test]
+fn explain_names_the_requirement_that_an_agent_does_not_meet() {
+    let mut other = fleet("Completed");
+    other.metadata.name = Some("core".into());
+    let expected = [
+        "not core: it needs service.name=otelcol, the agent reports no value",
+        "Config      base\n",
+        "not events: it needs os.type In windows, the agent reports linux",
+        "kubectl opamp diff agent",
+    ];
+    assert_contains(&explain::render(&agent(), &[other, fleet("Completed")]), &expected);
+}
+
+#[test]
+fn approve_does_not_reverse_a_refusal() {
+    for (access, is_allowed) in [(None, true), (Some(Access::Denied), false), (Some(Access::Revoked), false)] {
+        let mut agent = agent();
+        agent.spec.access = access;
+        assert_eq!(approve::approval(&agent).is_ok(), is_allowed, "{access:?}");
+    }
+}
+
+fn revision(template: &str, secret: &str) -> Revision {
+    let file =
+        |name, origin, body| json!({"name": name, "contentType": "", "origin": origin, "body": STANDARD.encode(body)});
+    let entry = json!({
+        "name": "base", "template": "Jinja", "format": "OpenTelemetryCollector",
+        "files": [file("a", "Inline", template), file("b", "Secret", secret)],
+        "values": {"token": {"origin": "Secret", "text": secret}},
+    });
+    Revision { entries: vec![from_value(entry).unwrap()], ..Revision::default() }
+}
+
+#[test]
+fn diff_renders_templates_only_for_an_agent() {
+    let (old, new) = (revision("a: 1\n", "same"), revision("a: {{ agent.attributes['host.name'] }}\n", "same"));
+    assert_contains(&diff::render(&old, &new, None).unwrap(), &["/base/a\n", "-a: 1\n+a: {{ agent"]);
+    let expected =
+        format!("--- {}/a\n+++ {}/a\n@@ -1 +1 @@\n-a: 1\n+a: host-7\n", old.hash().short(), new.hash().short());
+    assert_eq!(diff::render(&old, &new, Some(&agent())).unwrap().to_string(), expected);
+}
+
+#[test]
+fn diff_shows_that_a_secret_has_changed_but_not_its_content() {
+    let [old, new] = ["canary-1", "canary-2"].map(|secret| revision("a: {{ values.token | upper }}\n", secret));
+    for agent in [None, Some(agent())] {
+        let text = diff::render(&old, &new, agent.as_ref()).unwrap().to_string();
+        assert_contains(&text, &["-[redacted]\n+[redacted, changed]\n"]);
+        assert!(!text.to_lowercase().contains("canary") && !text.contains(&STANDARD.encode("canary")), "{text}");
+    }
+}
+
+#[test]
+fn enrolled_collector_reports_the_selected_attributes_except_detected_ones() {
+    let expected = json!({"identifying_attributes": {"service.name": "otelcol"}, "non_identifying_attributes": {"site": "$${env:A}"}});
+    assert_eq!(enroll::supervisor_config(&fleet("Completed")).unwrap()["agent"]["description"], expected);
+}
+
+#[test]
+fn daemon_set_refers_to_no_object_of_the_quick_start() {
+    let text = json!(enroll::manifests(&fleet("Completed"), &json!({})).unwrap()).to_string();
+    assert_contains(&text, &[r#""serviceAccountName":"edge-collector""#, r#""configMap":{"name":"edge-collector"}"#]);
+    for leftover in [r#""telemetry""#, r#""configMap":{"name":"supervisor"}"#, "readinessProbe"] {
+        assert!(!text.contains(leftover), "{leftover}");
+    }
+}

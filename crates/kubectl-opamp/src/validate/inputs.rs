@@ -1,0 +1,148 @@
+//! Runs the operator's checks on the objects of one namespace.
+//!
+//! Repositories rarely contain Secrets, so a missing Secret or ConfigMap is only a warning.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use kube::{Resource, ResourceExt as _};
+use opamp_operator::{
+    api::{agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig},
+    revisions::{
+        compile::{FleetInput, NamedInputs, compile},
+        connection_settings::to_revision_settings,
+        credentials::Credential,
+        inspect,
+        references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference},
+        revision::SecretContent,
+        validation::credentials,
+    },
+};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::{
+    manifest::Manifest,
+    report::DiagnosticLevel::{Error, Warning},
+};
+
+pub(super) fn check(manifests: &mut [Manifest<'_>]) {
+    let mut references = ResolvedReferences::new();
+    let named = NamedInputs {
+        remote_configs: check_kind(manifests, &mut references, check_files),
+        connection_settings: check_kind(manifests, &mut references, check_settings),
+    };
+    let invalid: Vec<_> = manifests.iter().filter(|it| it.has_errors()).map(Manifest::title).collect();
+    let is_reported = |message: &str| {
+        invalid.iter().any(|title| message.strip_prefix(title).is_some_and(|rest| rest.starts_with([' ', ':'])))
+    };
+    let references = with_placeholders(&references);
+    for manifest in manifests {
+        let Some(fleet) = decode::<AgentFleet>(manifest) else { continue };
+        let line = manifest.line("spec");
+        match compile(&fleet.spec, &named, &references, SecretContent::Offered) {
+            Ok(compiled) => {
+                for warning in compiled.warnings {
+                    manifest.add(
+                        Warning,
+                        line,
+                        &format!("RemoteConfig {}: {}", warning.remote_config, warning.message),
+                    );
+                }
+            }
+            Err(faults) => {
+                for (_, message) in faults.iter().filter(|(_, message)| !is_reported(message)) {
+                    manifest.add(Error, line, message);
+                }
+            }
+        }
+    }
+}
+
+/// Checks all objects of a kind, and returns them by name. Adds their references to `references`.
+fn check_kind<K: DeserializeOwned + FleetInput + Resource<DynamicType = ()>>(
+    manifests: &mut [Manifest<'_>],
+    references: &mut ResolvedReferences,
+    check: fn(&K, &ResolvedReferences, &mut Manifest<'_>),
+) -> BTreeMap<String, Arc<K>> {
+    let mut objects = BTreeMap::new();
+    for index in 0..manifests.len() {
+        let Some(object) = decode::<K>(&mut manifests[index]) else { continue };
+        let found: ResolvedReferences =
+            object.references().into_iter().map(|it| (it.clone(), resolve(&it, manifests))).collect();
+        let manifest = &mut manifests[index];
+        for reference in missing(&found) {
+            manifest.add(
+                Warning,
+                manifest.line("spec"),
+                &format!("{reference} is not in the files, and was not checked"),
+            );
+        }
+        check(&object, &found, manifest);
+        references.extend(found);
+        objects.insert(object.name_any(), Arc::new(object));
+    }
+    objects
+}
+
+/// Returns the object if it has this kind and the API server would accept it.
+fn decode<K: DeserializeOwned + Resource<DynamicType = ()>>(manifest: &mut Manifest<'_>) -> Option<K> {
+    if !manifest.is_opamp_resource() || manifest.object["kind"] != *K::kind(&()) || manifest.has_errors() {
+        return None;
+    }
+    serde_json::from_value(manifest.object.clone()).map_err(|error| manifest.reject("", &error.to_string())).ok()
+}
+
+fn resolve(reference: &SourceReference, manifests: &[Manifest<'_>]) -> Result<Credential, UnresolvedReference> {
+    let SourceReference { kind, name, key } = reference;
+    let source = manifests.iter().rfind(|manifest| manifest.title() == format!("{kind} {name}"));
+    // SOPS encrypts the values.
+    let source = &source.filter(|it| it.object.get("sops").is_none()).ok_or(UnresolvedReference::Object)?.object;
+    let (plain, encoded) = match kind {
+        SourceKind::ConfigMap => ("data", "binaryData"),
+        SourceKind::Secret => ("stringData", "data"),
+    };
+    let value = match (&source[plain][key], &source[encoded][key]) {
+        (Value::Null, Value::Null) => return Err(UnresolvedReference::Key),
+        (Value::String(text), _) => Ok(text.clone().into_bytes()),
+        (_, Value::String(text)) => STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(|_| "base64"),
+        _ => Err("a string"),
+    };
+    let value = value.map_err(|expected| UnresolvedReference::Unreadable(format!("key {key} is not {expected}")))?;
+    Ok(Credential::new(value.into(), source["type"].as_str()))
+}
+
+fn missing(references: &ResolvedReferences) -> impl Iterator<Item = &SourceReference> {
+    references.iter().filter(|(_, value)| **value == Err(UnresolvedReference::Object)).map(|(reference, _)| reference)
+}
+
+/// Gives missing objects empty values, so that the remaining checks run.
+fn with_placeholders(references: &ResolvedReferences) -> ResolvedReferences {
+    let mut completed = references.clone();
+    completed.extend(missing(references).map(|it| (it.clone(), Ok(Credential::new(Vec::new().into(), None)))));
+    completed
+}
+
+fn check_files(config: &RemoteConfig, references: &ResolvedReferences, manifest: &mut Manifest<'_>) {
+    for (_, message) in inspect(&config.spec, &with_placeholders(references)).findings() {
+        let line = config.spec.files.iter().enumerate().find_map(|(index, file)| {
+            let fault = message.strip_prefix(&format!("file {:?}: ", file.name))?;
+            let offset = fault.strip_prefix("line ").and_then(|rest| rest.split([',', ':']).next()?.parse().ok());
+            Some(manifest.line_within(&format!("spec.files[{index}].body"), offset.unwrap_or_default()))
+        });
+        manifest.add(Error, line.unwrap_or_else(|| manifest.line("spec")), message);
+    }
+}
+
+fn check_settings(settings: &ConnectionSettings, references: &ResolvedReferences, manifest: &mut Manifest<'_>) {
+    match to_revision_settings(&settings.name_any(), &settings.spec.opamp) {
+        Ok(settings) => {
+            for (_, message) in credentials::validate(&settings, references) {
+                if !missing(references).any(|it| message.ends_with(&UnresolvedReference::Object.describe(it))) {
+                    manifest.reject("spec", &message);
+                }
+            }
+        }
+        Err(incomplete) => manifest.reject("spec", &incomplete),
+    }
+}

@@ -1,0 +1,97 @@
+//! The commands of `kubectl opamp`.
+
+use std::{path::Path, process::Stdio, time::Duration};
+
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::Command,
+    time::timeout,
+};
+
+use crate::harness::{Kind, Reached, Scenario, fleet, remote_config, resources::text, swarm::agents, wait_for};
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// The plugin in the namespace of a test.
+struct Plugin<'a>(&'a Scenario);
+
+impl Plugin<'_> {
+    fn command(&self, arguments: &str) -> Command {
+        let program = Path::new(env!("CARGO_BIN_EXE_opamp-operator")).with_file_name("kubectl-opamp");
+        assert!(program.exists(), "{} is missing; run: make plugin", program.display());
+        let mut command = Command::new(program);
+        command
+            .args(arguments.split(' '))
+            .args(["-n", &self.0.namespace, "--kubeconfig"])
+            .arg(&self.0.cluster.kubeconfig);
+        command.current_dir(env!("CARGO_MANIFEST_DIR")).kill_on_drop(true);
+        command
+    }
+
+    /// Repeats a command until it exits with this code and prints this text. Returns its standard output.
+    async fn prints(&self, arguments: &str, code: i32, expected: &str) -> String {
+        wait_for(&format!("`{arguments}` prints {expected:?} and exits with {code}"), SOON, async || {
+            let output = self.command(arguments).output().await.unwrap();
+            let all = String::from_utf8([&*output.stdout, &*output.stderr].concat()).unwrap();
+            assert!(!all.contains('\x1b'), "{all:?}");
+            if output.status.code() != Some(code) || !all.contains(expected) {
+                return Err(format!("{}: {all}", output.status));
+            }
+            Ok(String::from_utf8(output.stdout).unwrap())
+        })
+        .await
+    }
+
+    /// Waits until `status --watch` shows a change that happens after its first output.
+    async fn watches(&self, change: impl FnOnce(), expected: &str) {
+        let mut watch = self.command("status -w").stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+        let mut next = async || timeout(SOON, lines.next_line()).await.unwrap().unwrap().unwrap();
+        next().await;
+        change();
+        while !next().await.contains(expected) {}
+    }
+}
+
+fn base(level: &str) -> Value {
+    remote_config("base").file("a.yaml", &format!("level: {level}\n")).build()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn enrolls_and_approves_an_agent_and_explains_its_failure() {
+    let scenario = Scenario::begin("plugin").await;
+    let (operator, plugin) = (scenario.tls_replica("replica-0", &[]).await, Plugin(&scenario));
+    plugin.prints("validate -f config/quickstart.yaml", 0, "0 errors").await;
+    let mut edge = fleet("edge").offering(&["base"]).build();
+    edge["spec"]["enrollment"] = json!({"approval": "Manual"});
+    plugin.watches(|| scenario.apply(&[base("info"), edge]), "Ready").await;
+
+    let ca = scenario.ca().await;
+    let enroll = format!("enroll edge --endpoint {} --ca-file {}", operator.websocket(), ca.display());
+    let manifests = plugin.prints(&format!("{enroll} -o daemonset"), 0, "DaemonSet").await;
+    scenario.cluster.kubectl(&["apply", "--dry-run=server", "-f", "-"], &manifests);
+    let config = plugin.prints(&format!("{enroll} --expires-in 1h"), 0, "kubectl delete secret edge-token-").await;
+    let server = &serde_saphyr::from_str::<Value>(&config).unwrap()["server"];
+    std::fs::write(&ca, text(&server["tls"]["ca_pem"])).unwrap();
+    let enrolled =
+        |service| agents(1, service).trusting(&ca).header("Authorization", &text(&server["headers"]["Authorization"]));
+    let swarm =
+        enrolled("edge").attribute("host.name", "host-7").with("-refuse", "wrong").start(&text(&server["endpoint"]));
+    let _unmatched = enrolled("\x1b[2J").seed("other").attribute("host.name", "host-8").start(&operator.websocket());
+
+    let uid = &swarm.uids().await[0];
+    plugin.prints("approve", 0, uid).await;
+    plugin.prints(&format!("approve {uid}"), 0, "approved").await;
+    swarm.all(Reached::running("level: info"), SOON).await;
+    scenario.condition((Kind::Agent, uid), ("ConfigApplied", "True", "Applied"), SOON).await;
+    plugin.prints("status", 0, "1 agent without a fleet").await;
+    plugin.prints("explain agent host-8", 0, r"needs service.name=edge, the agent reports \u{1b}[2J").await;
+    plugin.prints("explain agent host-9", 2, "Agent host-9 not found").await;
+
+    scenario.apply(&[base("wrong")]);
+    plugin.prints("status", 1, &format!("Failed: {uid} on host-7")).await;
+    plugin.prints(&format!("explain agent {uid}"), 0, "Config      base").await;
+    plugin.prints("diff agent host-7", 1, "-level: info\n+level: wrong").await;
+    plugin.prints("diff fleet edge", 1, "-level: info\n+level: wrong").await;
+}
