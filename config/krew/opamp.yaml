@@ -9,7 +9,7 @@ spec:
   shortDescription: Inspect and manage fleets of telemetry agents
   description: |
     Shows the fleets and agents of opamp-operator, checks manifests without a
-    cluster, enrolls and approves agents, and compares revisions.
+    cluster, enrolls and approves agents, and controls rollouts.
   platforms:
   - selector: {matchLabels: {os: linux, arch: amd64}}
     uri: $PROJECT/releases/download/$VERSION/kubectl-opamp-linux-amd64.tar.gz

@@ -95,3 +95,37 @@ async fn enrolls_and_approves_an_agent_and_explains_its_failure() {
     plugin.prints("diff agent host-7", 1, "-level: info\n+level: wrong").await;
     plugin.prints("diff fleet edge", 1, "-level: info\n+level: wrong").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn controls_a_rollout() {
+    let scenario = Scenario::begin("plugin-rollout").await;
+    let (operator, plugin) = (scenario.operator().await, Plugin(&scenario));
+    let mut edge = fleet("edge").offering(&["base"]).build();
+    edge["spec"]["rollout"] =
+        json!({"steps": [{"agents": 1, "soak": "Manual"}, {"agents": 2, "soak": "Manual"}, {"agents": "100%"}]});
+    scenario.apply(&[base("info"), edge]);
+    plugin.prints("rollout status edge --timeout 1m", 0, "Completed").await;
+    let swarm = agents(3, "edge").start(&operator.websocket());
+    scenario.fleet_counts("edge", &[("upToDate", 3)], SOON).await;
+
+    scenario.apply(&[base("debug")]);
+    let early = plugin.command("rollout status edge --timeout 2s").output().await.unwrap();
+    assert_eq!(early.status.code(), Some(1), "the previous rollout must not count: {early:?}");
+    for (verb, flag, code, expected) in [
+        ("history", "--watch=false", 0, "AwaitingContinue"),
+        ("pause", "--watch=false", 0, "Paused"),
+        ("resume", "--watch=false", 0, "AwaitingContinue"),
+        ("abort", "--timeout=1m", 1, "RolloutAborted"),
+        ("retry", "--watch=false", 0, "▶ 1"),
+        ("continue", "--watch=false", 0, "▶ 2"),
+        ("promote", "--timeout=1m", 0, "3 succeeded"),
+        ("undo", "--timeout=1m", 0, "Pinned to"),
+    ] {
+        plugin.prints(&format!("rollout {verb} edge"), 0, "").await;
+        plugin.prints(&format!("rollout status edge {flag}"), code, expected).await;
+    }
+    swarm.all(Reached::running("level: info"), SOON).await;
+    plugin.prints("rollout history edge", 0, "current,pinned").await;
+    plugin.prints("rollout unpin edge", 0, "unpinned").await;
+    swarm.all(Reached::running("level: debug"), SOON).await;
+}

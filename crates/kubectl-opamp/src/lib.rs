@@ -8,6 +8,7 @@ mod cluster;
 mod diff;
 mod enroll;
 mod explain;
+mod rollout;
 mod status;
 mod terminal;
 mod validate;
@@ -34,6 +35,9 @@ struct PluginArguments {
 enum PluginCommand {
     /// Show all fleets, their problems, and what to do next. Exits with 1 if a fleet has a problem.
     Status(status::StatusArguments),
+    /// Follow and control the rollout of a fleet.
+    #[command(subcommand)]
+    Rollout(rollout::RolloutSubcommand),
     /// Check manifests without a cluster. Exits with 1 if they contain errors.
     Validate(validate::ValidateArguments),
     /// Explain the state of an object.
@@ -61,6 +65,7 @@ async fn dispatch(PluginArguments { command, cluster }: PluginArguments) -> anyh
     let connect = Cluster::connect(&cluster);
     match command {
         PluginCommand::Status(arguments) => status::run(&arguments, &connect.await?).await,
+        PluginCommand::Rollout(command) => rollout::run(&command, &connect.await?).await,
         PluginCommand::Validate(arguments) => validate::run(&arguments, cluster.namespace.as_deref()),
         PluginCommand::Explain(command) => explain::run(&command, &connect.await?).await,
         PluginCommand::Enroll(arguments) => enroll::run(&arguments, &connect.await?).await,

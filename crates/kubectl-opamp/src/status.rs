@@ -74,7 +74,7 @@ pub(crate) struct FleetSummary<'a> {
     pub health: FleetHealth,
     pub reason: &'a str,
     pub message: &'a str,
-    pub remedy: &'a str,
+    pub remedy: String,
 }
 
 impl<'a> FleetSummary<'a> {
@@ -87,17 +87,26 @@ impl<'a> FleetSummary<'a> {
                 health: FleetHealth::InProgress,
                 reason: "NotObserved",
                 message: "The operator has not seen the latest change.",
-                remedy: "If this lasts, check that the operator runs and manages this namespace.",
+                remedy: "If this lasts, check that the operator runs and manages this namespace.".into(),
             };
         };
         let reason = FleetReason::ALL.iter().find(|reason| reason.declaration().name == found.reason);
-        let health = match reason {
-            Some(FleetReason::Completed) => FleetHealth::Ready,
-            Some(FleetReason::RollingOut) => FleetHealth::InProgress,
-            Some(_) | None => FleetHealth::Faulty,
+        let run = |verb| format!("kubectl opamp rollout {verb} {}", as_arguments(fleet));
+        let (health, remedy) = match reason {
+            Some(FleetReason::Completed) => (FleetHealth::Ready, String::new()),
+            Some(FleetReason::Progressing | FleetReason::RollingOut) => (FleetHealth::InProgress, String::new()),
+            Some(FleetReason::WaitingForAgents) => (FleetHealth::InProgress, format!("Wait, or: {}", run("promote"))),
+            Some(FleetReason::Paused) => (FleetHealth::InProgress, run("resume")),
+            Some(FleetReason::AwaitingContinue) => (FleetHealth::InProgress, run("continue")),
+            Some(FleetReason::RolledBack | FleetReason::RolloutHalted | FleetReason::RolloutAborted) => {
+                (FleetHealth::Faulty, format!("Correct the configuration, or: {}", run("retry")))
+            }
+            Some(other) => (FleetHealth::Faulty, other.declaration().remedy.into()),
+            None => (FleetHealth::Faulty, String::new()),
         };
-        let remedy = reason.map_or("", |reason| reason.declaration().remedy);
-        Self { health, reason: &found.reason, message: &found.message, remedy }
+        // The operator's last sentence is the same remedy for plain kubectl.
+        let parts = found.message.rsplit_once(". ").filter(|(_, last)| last.contains("--overwrite"));
+        Self { health, reason: &found.reason, message: parts.map_or(&found.message, |(first, _)| first), remedy }
     }
 }
 
@@ -147,7 +156,16 @@ fn details(fleet: &AgentFleet) -> Vec<String> {
         let namespace = fleet.namespace().unwrap_or_default();
         lines.push(format!("{pending} waiting for approval: kubectl opamp approve -n {namespace}"));
     }
+    lines.extend(pin_notice(fleet));
     lines
+}
+
+pub(crate) fn pin_notice(fleet: &AgentFleet) -> Option<String> {
+    let revision = fleet.spec.revision.as_ref()?;
+    Some(format!(
+        "Pinned to {revision}. Edits have no effect until: kubectl opamp rollout unpin {}",
+        as_arguments(fleet)
+    ))
 }
 
 /// Describes some of the agents that failed.

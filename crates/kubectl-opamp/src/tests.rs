@@ -55,6 +55,8 @@ fn running_rollout_is_not_a_fault() {
         ("Completed", 2, FleetHealth::Ready),
         ("Completed", 3, FleetHealth::InProgress),
         ("RollingOut", 2, FleetHealth::InProgress),
+        ("Paused", 2, FleetHealth::InProgress),
+        ("RolledBack", 2, FleetHealth::Faulty),
         ("RemoteConfigNotReady", 2, FleetHealth::Faulty),
         ("FromANewerOperator", 2, FleetHealth::Faulty),
     ] {

@@ -1,0 +1,87 @@
+//! Tests the patches and the view of a rollout.
+
+use opamp_operator::api::rollout::{ROLLOUT_ANNOTATION, RolloutCounts};
+use serde_json::from_value;
+
+use super::*;
+use crate::tests::{assert_contains, fleet};
+
+/// A fleet in step 2 of attempt 14.
+fn rolling(phase: &str, reason: &str) -> AgentFleet {
+    let mut fleet = fleet(reason);
+    let status = fleet.status.as_mut().unwrap();
+    let rollout = json!({
+        "phase": phase, "attempt": 14, "epoch": 16, "threshold": "0x19", "step": "2/4",
+        "stepStartedAt": "2027-01-01T00:00:00Z",
+        "agents": {"concerned": 412, "given": 42, "succeeded": 38, "pending": 4, "failed": 0},
+    });
+    status.rollout = from_value(rollout).unwrap();
+    (status.current_revision, status.update_revision) = (Some("3f9a1c2b07".into()), Some("77aa0e1944".into()));
+    for (hash, outcome) in [("77aa0e1944", "Failed"), ("3f9a1c2b07", "Completed"), ("10216253cf", "Completed")] {
+        let record = json!({"hash": format!("{hash:0<64}"), "outcome": outcome, "createdAt": "2027-01-01T00:00:00Z"});
+        status.revisions.push(from_value(record).unwrap());
+    }
+    fleet
+}
+
+fn text(patch: Result<Value>) -> String {
+    patch.map_or_else(|error| error.to_string(), |patch| patch.to_string())
+}
+
+#[test]
+fn command_names_the_attempt_or_says_why_it_has_no_effect() {
+    assert_contains(&text(continue_step(&rolling("Halted", ""))), &["continue-14.2"]);
+    for (phase, paused, verb, expected) in [
+        ("Progressing", true, RolloutVerb::Abort, "abort-14"),
+        ("Progressing", true, RolloutVerb::Promote, "rollout resume edge -n shops"),
+        ("RolledBack", false, RolloutVerb::Retry, "retry-14"),
+        ("RolledBack", false, RolloutVerb::Continue(2), "already rolled back"),
+        ("Completed", false, RolloutVerb::Abort, "no rollout in progress"),
+    ] {
+        let mut fleet = rolling(phase, "");
+        fleet.spec.rollout.paused = paused;
+        assert_contains(&text(annotate(verb, &fleet)), &[expected]);
+    }
+}
+
+#[test]
+fn undo_chooses_the_completed_revision_before_the_last_change() {
+    for (phase, pin, requested, expected) in [
+        ("Progressing", None, None, r#""3f9a1c2b07""#),
+        ("Completed", None, None, r#""10216253cf""#),
+        ("Completed", None, Some("0000000000"), "has no revision 0000000000"),
+        ("Completed", Some("3f9a1c2b07"), None, "already pinned"),
+        ("Completed", Some("3f9a1c2b07"), Some("77aa0e1944"), r#""77aa0e1944""#),
+    ] {
+        let mut fleet = rolling(phase, "");
+        fleet.spec.revision = pin.map(Into::into);
+        assert_contains(&text(undo(requested, &fleet)), &[expected]);
+    }
+}
+
+#[test]
+fn status_does_not_report_a_failure_that_the_user_has_just_answered() {
+    let failure = Some(ExitCode::FAILURE);
+    for (command, expected) in
+        [("retry-14", None), ("continue-14.2", None), ("retry-9", failure), ("continue-14.1", failure)]
+    {
+        let mut fleet = rolling("Halted", "RolloutHalted");
+        fleet.metadata.annotations = Some([(ROLLOUT_ANNOTATION.into(), command.into())].into());
+        assert_eq!(follow::exit_code(&fleet), expected, "{command}");
+    }
+}
+
+#[test]
+fn bar_shows_one_failure_among_thousands() {
+    let counts = RolloutCounts { concerned: 5000, given: 5000, succeeded: 4999, pending: 0, failed: 1 };
+    assert_eq!(view::bar(&counts), "█".repeat(49) + "✖");
+}
+
+#[test]
+fn docs_show_the_real_view() {
+    let page = view::progress(&rolling("Progressing", "RollingOut"), "2027-01-01T00:01:05Z".parse().ok());
+    assert_contains(
+        &include_str!("../../../../docs/plugin.md"),
+        &[page.to_string().replace("shops", "telemetry").trim_end()],
+    );
+}
