@@ -13,18 +13,15 @@ use crate::harness::{Kind, Reached, Scenario, fleet, remote_config, resources::t
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// The plugin in the namespace of a test.
-struct Plugin<'a>(&'a Scenario);
+/// The plugin in a namespace of a test.
+struct Plugin<'a>(&'a Scenario, &'a str);
 
 impl Plugin<'_> {
     fn command(&self, arguments: &str) -> Command {
         let program = Path::new(env!("CARGO_BIN_EXE_opamp-operator")).with_file_name("kubectl-opamp");
         assert!(program.exists(), "{} is missing; run: make plugin", program.display());
         let mut command = Command::new(program);
-        command
-            .args(arguments.split(' '))
-            .args(["-n", &self.0.namespace, "--kubeconfig"])
-            .arg(&self.0.cluster.kubeconfig);
+        command.args(arguments.split(' ')).args(["-n", self.1, "--kubeconfig"]).arg(&self.0.cluster.kubeconfig);
         command.current_dir(env!("CARGO_MANIFEST_DIR")).kill_on_drop(true);
         command
     }
@@ -61,14 +58,14 @@ fn base(level: &str) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn enrolls_and_approves_an_agent_and_explains_its_failure() {
     let scenario = Scenario::begin("plugin").await;
-    let (operator, plugin) = (scenario.tls_replica("replica-0", &[]).await, Plugin(&scenario));
+    let (operator, plugin) = (scenario.tls_replica("replica-0", &[]).await, Plugin(&scenario, &scenario.namespace));
     plugin.prints("validate -f config/quickstart.yaml", 0, "0 errors").await;
     let mut edge = fleet("edge").offering(&["base"]).build();
     edge["spec"]["enrollment"] = json!({"approval": "Manual"});
     plugin.watches(|| scenario.apply(&[base("info"), edge]), "Ready").await;
 
-    let ca = scenario.ca().await;
-    let enroll = format!("enroll edge --endpoint {} --ca-file {}", operator.websocket(), ca.display());
+    let ca = scenario.folder.join("enrolled-ca.crt");
+    let enroll = format!("enroll edge --endpoint {}", operator.websocket());
     let manifests = plugin.prints(&format!("{enroll} -o daemonset"), 0, "DaemonSet").await;
     scenario.cluster.kubectl(&["apply", "--dry-run=server", "-f", "-"], &manifests);
     let config = plugin.prints(&format!("{enroll} --expires-in 1h"), 0, "kubectl delete secret edge-token-").await;
@@ -85,8 +82,9 @@ async fn enrolls_and_approves_an_agent_and_explains_its_failure() {
     plugin.prints(&format!("approve {uid}"), 0, "approved").await;
     swarm.all(Reached::running("level: info"), SOON).await;
     scenario.condition((Kind::Agent, uid), ("ConfigApplied", "True", "Applied"), SOON).await;
-    plugin.prints("status", 0, "1 agent without a fleet").await;
-    plugin.prints("explain agent host-8", 0, r"needs service.name=edge, the agent reports \u{1b}[2J").await;
+    let system = Plugin(&scenario, &scenario.system);
+    system.prints("status", 0, "1 agent without a fleet").await;
+    system.prints("explain agent host-8", 0, r"needs service.name=edge, the agent reports \u{1b}[2J").await;
     plugin.prints("explain agent host-9", 2, "Agent host-9 not found").await;
 
     scenario.apply(&[base("wrong")]);
@@ -99,7 +97,7 @@ async fn enrolls_and_approves_an_agent_and_explains_its_failure() {
 #[tokio::test(flavor = "multi_thread")]
 async fn controls_a_rollout() {
     let scenario = Scenario::begin("plugin-rollout").await;
-    let (operator, plugin) = (scenario.operator().await, Plugin(&scenario));
+    let (operator, plugin) = (scenario.operator().await, Plugin(&scenario, &scenario.namespace));
     let mut edge = fleet("edge").offering(&["base"]).build();
     edge["spec"]["rollout"] =
         json!({"steps": [{"agents": 1, "soak": "Manual"}, {"agents": 2, "soak": "Manual"}, {"agents": "100%"}]});

@@ -90,13 +90,22 @@ impl<'a> Cluster<'a> {
     /// Returns the API for a command that only reads.
     pub async fn readable<K: NamespacedKind>(&self) -> Result<Api<K>> {
         let ClusterArguments { namespace, all_namespaces, .. } = self.arguments;
-        let api = if namespace.is_some() && !all_namespaces { self.writable()? } else { Api::all(self.client.clone()) };
-        match api.list_metadata(&ListParams::default().limit(1)).await {
-            Ok(_) => Ok(api),
-            Err(kube::Error::Api(status)) if status.code == 403 && namespace.is_none() && !all_namespaces => {
-                note(&format!("You may not list {} in all namespaces. Using {}.", K::plural(&()), self.namespace()));
-                self.writable()
+        if namespace.is_none() || *all_namespaces {
+            if let Some(api) = self.everywhere().await? {
+                return Ok(api);
             }
+            ensure!(!all_namespaces, "you may not list {} in all namespaces; use -n instead of -A", K::plural(&()));
+            note(&format!("You may not list {} in all namespaces. Using {}.", K::plural(&()), self.namespace()));
+        }
+        self.writable()
+    }
+
+    /// Returns the API for all namespaces, if the user may list them.
+    pub async fn everywhere<K: NamespacedKind>(&self) -> Result<Option<Api<K>>> {
+        let api = Api::all(self.client.clone());
+        match api.list_metadata(&ListParams::default().limit(1)).await {
+            Ok(_) => Ok(Some(api)),
+            Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
             Err(kube::Error::Api(status)) if status.code == 404 => {
                 bail!("the cluster does not know the kind {}; install opamp-operator", K::kind(&()))
             }

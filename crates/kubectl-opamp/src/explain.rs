@@ -29,11 +29,10 @@ pub(crate) enum ExplainCommand {
 
 pub(crate) async fn run(ExplainCommand::Agent { name }: &ExplainCommand, cluster: &Cluster<'_>) -> Result<ExitCode> {
     let agent = cluster.find_agent(name).await?;
-    let mut fleets = list(&cluster.beside(&agent), "").await?;
-    // An agent that no fleet selects may have its object in the operator's namespace.
-    if fleets.is_empty() {
-        fleets = list(&cluster.readable().await?, "").await?;
-    }
+    // An agent that has never had a fleet is in the operator's namespace, and a fleet of any namespace could select it.
+    let has_fleet = agent.status.as_ref().is_some_and(|status| status.fleet.is_some());
+    let everywhere = if has_fleet { None } else { cluster.everywhere().await? };
+    let fleets = list(&everywhere.unwrap_or_else(|| cluster.beside(&agent)), "").await?;
     render(&agent, &fleets).print()?;
     Ok(ExitCode::SUCCESS)
 }
@@ -71,7 +70,7 @@ fn add_fleets(page: &mut Page, own: Option<&AgentFleet>, fleets: &[AgentFleet], 
             Some(_) => format!("its selector also matches, priority {}", other.spec.priority),
             None => "its selector matches; check that spec.enrollment admits this identity".into(),
         });
-        page.field("", format!("not {}: {why}", other.name_any()));
+        page.field("", format!("not {}/{}: {why}", other.namespace().unwrap_or_default(), other.name_any()));
     }
 }
 

@@ -78,7 +78,7 @@ fn explain_names_the_requirement_that_an_agent_does_not_meet() {
     let mut other = fleet("Completed");
     other.metadata.name = Some("core".into());
     let expected = [
-        "not core: it needs service.name=otelcol, the agent reports no value",
+        "not shops/core: it needs service.name=otelcol, the agent reports no value",
         "Config      base\n",
         "not events: it needs os.type In windows, the agent reports linux",
         "kubectl opamp diff agent",
