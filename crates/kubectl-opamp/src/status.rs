@@ -73,7 +73,7 @@ impl FleetHealth {
 pub(crate) struct FleetSummary<'a> {
     pub health: FleetHealth,
     pub reason: &'a str,
-    pub message: &'a str,
+    pub message: String,
     pub remedy: String,
 }
 
@@ -86,7 +86,7 @@ impl<'a> FleetSummary<'a> {
             return Self {
                 health: FleetHealth::InProgress,
                 reason: "NotObserved",
-                message: "The operator has not seen the latest change.",
+                message: "The operator has not seen the latest change.".into(),
                 remedy: "If this lasts, check that the operator runs and manages this namespace.".into(),
             };
         };
@@ -106,7 +106,12 @@ impl<'a> FleetSummary<'a> {
         };
         // The operator's last sentence is the same remedy for plain kubectl.
         let parts = found.message.rsplit_once(". ").filter(|(_, last)| last.contains("--overwrite"));
-        Self { health, reason: &found.reason, message: parts.map_or(&found.message, |(first, _)| first), remedy }
+        let mut message = parts.map_or(&*found.message, |(first, _)| first).to_owned();
+        // The error of the first agent has its own line.
+        if let Some(failure) = status.and_then(|status| status.failures.first()).filter(|it| !it.message.is_empty()) {
+            message = message.replacen(&format!(": {}", failure.message), "", 1);
+        }
+        Self { health, reason: &found.reason, message, remedy }
     }
 }
 
@@ -147,7 +152,7 @@ fn details(fleet: &AgentFleet) -> Vec<String> {
     let mut lines: Vec<_> = failures(&status).map(|failure| format!("Failed: {failure}")).collect();
     lines.extend(status.warnings.iter().map(|warning| format!("Warning: {warning}")));
     if summary.health != FleetHealth::Ready {
-        lines.insert(0, summary.message.into());
+        lines.insert(0, summary.message);
     }
     if !summary.remedy.is_empty() {
         lines.push(format!("Next: {}", summary.remedy));

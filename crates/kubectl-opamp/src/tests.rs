@@ -74,6 +74,15 @@ fn status_shows_the_problem_and_the_next_step() {
 }
 
 #[test]
+fn status_shows_an_error_and_its_remedy_only_once() {
+    let mut fleet = fleet("RolledBack");
+    let status = fleet.status.as_mut().unwrap();
+    status.conditions[0].message = "failed (a: no port). Retry: kubectl annotate --overwrite opamp.dev/rollout".into();
+    status.failures = from_value(json!([{"agent": "a", "reason": "ConfigFailed", "message": "no port"}])).unwrap();
+    assert_contains(&status::render(&[fleet], &[]), &["  failed (a)\n  Failed: a: no port\n", "rollout retry edge"]);
+}
+
+#[test]
 fn explain_names_the_requirement_that_an_agent_does_not_meet() {
     let mut other = fleet("Completed");
     other.metadata.name = Some("core".into());
