@@ -21,6 +21,7 @@ use crate::{api::FIELD_MANAGER, kubernetes::ObjectKey};
 impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     /// Applies a plan that changes only the status.
     pub async fn apply(&self, object: &K, update: Option<StatusUpdate>, context: &Context) -> ReconcileResult {
+        self.check_write_interval(&ObjectKey::of(object))?;
         let Some(update) = update else { return Ok(Action::requeue(RESYNC_INTERVAL)) };
         self.finish_write(object, update_status(object, update, context).await.map(drop))
     }

@@ -136,7 +136,14 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
             state.debounce.record_change(now);
             state.result = None;
         }
-        state.debounce.deadline().max(state.next_write).filter(|time| *time > now).map(|time| time - now)
+        state.debounce.deadline().filter(|time| *time > now).map(|time| time - now)
+    }
+
+    /// Postpones the reconcile of an object that was just written.
+    pub fn check_write_interval(&self, object: &ObjectKey) -> Result<(), ReconcileError> {
+        let now = Instant::now();
+        let next_write = self.state(object).next_write.filter(|time| *time > now);
+        next_write.map_or(Ok(()), |time| Err(ReconcileError::Postponed(time - now)))
     }
 
     /// Returns the result of the inputs. If they have changed, resolves their references and calls `compute` on another
@@ -168,7 +175,7 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         self.state(object).result = Some((result, lifetime.map(|lifetime| Instant::now() + lifetime)));
     }
 
-    /// Records the outcome of the writes for an object, and delays its next reconcile.
+    /// Records the outcome of the writes for an object, and delays its next write.
     pub fn finish_write(&self, object: &K, result: Result<(), ReconcileError>) -> ReconcileResult {
         let outcome = match &result {
             Ok(()) => "Applied",

@@ -97,6 +97,9 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         policy: &replica.policy,
     };
     let (plan, deadline) = plan(&fleet, &observed, now);
+    if !plan.rolls_back() {
+        context.fleets.check_write_interval(key)?;
+    }
     if plan == AgentFleetPlan::default() {
         context.fleets.mark_reported(&fleet);
         let delay = deadline.and_then(|deadline| Duration::try_from(deadline.duration_since(now)).ok());

@@ -1,7 +1,14 @@
 //! Tests the parts of rollouts that need an API server.
 
 use super::*;
-use crate::{api::agent_fleet::AgentFleet, controllers::apply::patch_status, kubernetes::RequestError};
+use crate::{
+    api::agent_fleet::AgentFleet,
+    controllers::{
+        agent_fleet::fleet_counters::tests::{member, with},
+        apply::patch_status,
+    },
+    kubernetes::RequestError,
+};
 
 async fn edit(world: &World, path: &str, field: &str, value: Value) {
     let mut object = world.server().objects[path].clone();
@@ -43,4 +50,22 @@ async fn pinned_fleet_offers_a_kept_revision_whatever_its_inputs_are() {
     assert_eq!(world.conditions(FLEET), ["Ready=True Completed"]);
     assert_eq!(world.status(FLEET)["currentRevision"], first["status"]["currentRevision"]);
     assert_eq!(world.run_for(Duration::from_secs(60)).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_does_not_wait_for_the_interval_after_a_write_of_counters() {
+    let (world, _) = updated().await;
+    world.context.agents.relist([member(1)]);
+    world.run_for(Duration::from_secs(5)).await;
+    edit(&world, BASE, "files", json!([{"name": "a", "body": "bad"}])).await;
+    let (status, mut agent) = (world.status(FLEET), member(1));
+    agent["status"]["revision"] =
+        json!({"hash": status["updateRevision"], "fleetUID": UID, "epoch": status["rollout"]["epoch"]});
+    for (version, mut agent) in [("2", agent.clone()), ("3", with(agent, 2, "False", "ConfigFailed"))] {
+        agent["metadata"]["resourceVersion"] = json!(version);
+        world.context.agents.relist([agent]);
+        let writes = world.run_for(Duration::from_millis(300)).await;
+        assert!(writes.iter().any(|write| write == "PATCH agentfleets/edge/status"), "{version}: {writes:?}");
+    }
+    assert_eq!(world.conditions(FLEET)[0], "Ready=False RolledBack");
 }

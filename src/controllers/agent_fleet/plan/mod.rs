@@ -8,6 +8,7 @@ use std::{
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
+use serde_json::json;
 
 use super::{
     concerned_agents::ConcernedAgent,
@@ -26,7 +27,7 @@ use crate::{
         condition::{merge, with_warnings},
         enrollment::EnrollmentMethod,
         reasons::{FleetReason, ReadinessReason as _, ResourceReadiness, readiness_conditions},
-        rollout::{ROLLOUT_ANNOTATION, RolloutCommand},
+        rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutPhase},
     },
     controllers::status_update::{StatusUpdate, transition},
     fleets::Policy,
@@ -71,6 +72,13 @@ pub struct AgentFleetPlan {
     pub status: Option<StatusUpdate>,
     /// The name and `resourceVersion` of each Secret with a revision that the status no longer names.
     pub obsolete: Vec<(String, String)>,
+}
+
+impl AgentFleetPlan {
+    /// Returns whether the plan takes an update away from agents. Such a write must not wait.
+    pub fn rolls_back(&self) -> bool {
+        self.status.as_ref().is_some_and(|update| update.patch["rollout"]["phase"] == json!(RolloutPhase::RolledBack))
+    }
 }
 
 /// Plans the writes that bring a fleet in line with its observed state. Also returns when the rollout can go on

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     agent_status::agent_cache::AgentCache,
-    api::{remote_config::RemoteConfig, rollout::RolloutPhase},
+    api::remote_config::RemoteConfig,
     controllers::agent_fleet::fleet_counters::tests::{member, with},
     fleets::Bucket,
     revisions::{
