@@ -640,7 +640,7 @@ spec:
                             How long each agent must run the update, connected and healthy. The
                             format is hours, minutes and seconds, such as `1h30m`; at least `10s`.
                             With `Manual`, the fleet is `Ready=False, AwaitingContinue` until a user
-                            continues. Default: an agent succeeds as soon as it runs the update.
+                            continues. Default: `10s`, and no time in a step with `agents: 100%`.
                           maxLength: 32
                           minLength: 2
                           type: string
@@ -757,8 +757,8 @@ spec:
                   failed:
                     description: |-
                       Connected members that refuse what their revision offers, or for which a
-                      template fails. Until a rollout is completed, the number is at least
-                      `rollout.agents.failed`.
+                      template fails. Disconnected ones count if no other member has answered.
+                      Until a rollout is completed, this is at least `rollout.agents.failed`.
                     format: int64
                     minimum: 0
                     type: integer
@@ -921,7 +921,8 @@ spec:
                         - `Completed`: it became the current revision.
                         - `Failed`: too many agents failed.
                         - `Aborted`: a user aborted its rollout.
-                        - `Superseded`: the content changed during its rollout.
+                        - `Superseded`: the content changed during its rollout, or a user
+                          returned from it to the previous revision.
                       enum:
                       - Progressing
                       - Completed

@@ -323,8 +323,8 @@ pub struct AgentCounts {
     #[schemars(range(min = 0))]
     pub up_to_date: i64,
     /// Connected members that refuse what their revision offers, or for which a
-    /// template fails. Until a rollout is completed, the number is at least
-    /// `rollout.agents.failed`.
+    /// template fails. Disconnected ones count if no other member has answered.
+    /// Until a rollout is completed, this is at least `rollout.agents.failed`.
     #[schemars(range(min = 0))]
     pub failed: i64,
     /// Members that do not accept remote configuration.
@@ -373,7 +373,8 @@ pub struct RevisionRecord {
     /// - `Completed`: it became the current revision.
     /// - `Failed`: too many agents failed.
     /// - `Aborted`: a user aborted its rollout.
-    /// - `Superseded`: the content changed during its rollout.
+    /// - `Superseded`: the content changed during its rollout, or a user
+    ///   returned from it to the previous revision.
     pub outcome: RevisionOutcome,
 }
 
@@ -388,7 +389,7 @@ pub enum RevisionOutcome {
     Failed,
     /// A user aborted the rollout.
     Aborted,
-    /// The content changed during the rollout.
+    /// The content changed during the rollout, or a user returned to the previous revision.
     // After a rollback of the operator, a value of the newer version must not make the fleet unreadable.
     #[serde(other)]
     Superseded,

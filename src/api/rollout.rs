@@ -2,6 +2,7 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
+use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::{apis::meta::v1::Time, util::intstr::IntOrString};
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -128,7 +129,7 @@ pub struct RolloutStep {
     /// How long each agent must run the update, connected and healthy. The
     /// format is hours, minutes and seconds, such as `1h30m`; at least `10s`.
     /// With `Manual`, the fleet is `Ready=False, AwaitingContinue` until a user
-    /// continues. Default: an agent succeeds as soon as it runs the update.
+    /// continues. Default: `10s`, and no time in a step with `agents: 100%`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 2, max = 32))]
     #[x_kube(validation = Rule::new("self == 'Manual' || (self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') && duration(self) >= duration('10s'))")
@@ -162,7 +163,8 @@ impl RolloutStep {
     /// Returns how long an agent must run the update to succeed.
     #[must_use]
     pub fn soak_time(&self) -> Duration {
-        self.soak.as_deref().and_then(duration::parse).unwrap_or_default()
+        let default = (!self.is_for_all()).then_some("10s");
+        self.soak.as_deref().or(default).and_then(duration::parse).unwrap_or_default()
     }
 }
 
@@ -346,6 +348,9 @@ impl fmt::Display for RolloutCommand {
         }
     }
 }
+
+/// Restarts of an agent that are further apart are unrelated.
+pub const RESTART_WINDOW: SignedDuration = SignedDuration::from_mins(10);
 
 /// The revision that is assigned to an agent.
 #[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]

@@ -232,8 +232,8 @@ change_reaches_them() {
   k get remoteconfig base -o json | sed 's/timeout: 5s/timeout: 10s/' | k replace -f - > /dev/null
   expect "the first step has begun" 15 field_is fleet/edge '{.status.rollout.step}' 1/3
   show "$KUBECTL" get fleets -n telemetry
-  ask_agents '{"do":"wait","for":{"applied":"*","running":"timeout: 10s"},"count":20,"timeout":"30s"}' > /dev/null ||
-    fail "the change did not reach every agent in 30 s"
+  ask_agents '{"do":"wait","for":{"applied":"*","running":"timeout: 10s"},"count":20,"timeout":"60s"}' > /dev/null ||
+    fail "the change did not reach every agent in 60 s"
   good "all twenty run the new configuration"
   expect "the rollout is completed" 30 field_is fleet/edge '{.status.rollout.phase}' Completed
   expect "and the fleet counts them" 30 field_is fleet/edge '{.status.agents.upToDate}' 20

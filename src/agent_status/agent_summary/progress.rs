@@ -23,6 +23,8 @@ pub enum OfferProgress {
     Unanswered,
     /// It is applying an offer.
     Applying,
+    /// It is trying connection settings. They may contain rotated credentials, and the status does not say since when.
+    Connecting,
     /// An offer has failed, or cannot be made.
     Refused(Box<RefusedOffer>),
 }
@@ -57,6 +59,8 @@ impl OfferProgress {
             Self::refused("ConnectionSettingsFailed", &failed.error, Some(failed.at.0))
         } else if UNFINISHED.iter().find_map(find).is_some() {
             Self::Applying
+        } else if settings.is_some_and(|it| it.status.as_deref() == Some("Applying")) {
+            Self::Connecting
         } else if find(&AgentReason::Pending).is_some() || settings.is_some_and(|it| it.offered != it.last_reported) {
             Self::Unanswered
         } else {
@@ -83,6 +87,11 @@ mod tests {
         for (reason, settings, expected) in [
             ("Applied", json!(null), OfferProgress::Applied),
             ("ReportUnsupported", json!(null), OfferProgress::Applied),
+            (
+                "Applied",
+                json!({"offered": "aa", "lastReported": "aa", "status": "Applying"}),
+                OfferProgress::Connecting,
+            ),
             ("Pending", json!(null), OfferProgress::Unanswered),
             ("Applying", json!(null), OfferProgress::Applying),
             ("TemplateFailed", json!(null), OfferProgress::refused("TemplateFailed", "why", None)),

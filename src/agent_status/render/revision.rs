@@ -1,7 +1,7 @@
 //! The part of an agent's status that rollouts evaluate. It follows from the previous status, so it needs no memory and
 //! survives a move to another replica.
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
@@ -9,12 +9,9 @@ use crate::{
     api::{
         agent::AgentStatus,
         condition::{ConditionStatus, ConditionType, find},
-        rollout::AssignedRevision,
+        rollout::{AssignedRevision, RESTART_WINDOW},
     },
 };
-
-/// Restarts that are further apart are unrelated.
-const RESTART_WINDOW: SignedDuration = SignedDuration::from_mins(10);
 
 /// Returns the revision that the fleet offers. If there is no offer, the status keeps the previous one.
 pub(super) fn revision(view: &AgentView, previous: &AgentStatus, now: Timestamp) -> Option<AssignedRevision> {

@@ -102,7 +102,8 @@ fn retention_period(agent: &AgentSummary, objects: usize, context: &LeaderContex
         status.and_then(|it| it.update_revision.as_deref().filter(|_| it.update_revision != it.current_revision));
     let has_update = agent.revision.as_ref().is_some_and(|revision| Some(&*revision.hash) == update);
     let period = fleet.map_or_else(|| Retention::default().period(), |fleet| fleet.spec.retention.period());
-    let period = period.filter(|_| !has_update).map_or(RetentionPeriod::Always, RetentionPeriod::For);
+    let period =
+        period.filter(|_| !has_update || agent.has_left()).map_or(RetentionPeriod::Always, RetentionPeriod::For);
     if is_near_limit(objects, context.replica.max_agents) { shortened_near_limit(agent, period) } else { period }
 }
 

@@ -57,7 +57,8 @@ impl RevisionComparison {
     /// Returns the concerned members in the same order.
     pub fn concerned(&mut self, members: &[Arc<AgentSummary>], fleet_uid: &str) -> Vec<ConcernedAgent> {
         let (mut known, mut concerned) = (std::mem::take(&mut self.files), Vec::new());
-        let has_new_settings = self.update.settings() != self.current.as_ref().and_then(|current| current.settings());
+        let settings = self.current.as_ref().and_then(|current| current.settings());
+        let has_new_settings = self.update.settings().is_some_and(|update| Some(update) != settings);
         let update = self.update.hash().short();
         for agent in members.iter().filter(|agent| !agent.is_pending()) {
             let files = known.remove(&agent.uid).filter(|files| files.attributes == agent.attributes);
@@ -83,7 +84,10 @@ impl RevisionComparison {
         let [current, update] = &self.last_offers;
         FilesComparison {
             attributes: agent.attributes.clone(),
-            is_changed: hash(current) != hash(update) || current.is_ok() != update.is_ok(),
+            // Without files, the operator sends nothing.
+            is_changed: update
+                .as_ref()
+                .map_or_else(|_| current.is_ok(), |files| files.is_some() && hash(current) != hash(update)),
             error: update.as_ref().err().map(|error| shorten(&error.to_string(), FAILURE_LIMIT).into()),
         }
     }
@@ -115,6 +119,13 @@ mod tests {
         let entry = RevisionEntry { template: TemplateMode::Jinja, files: vec![file], ..RevisionEntry::default() };
         let revision = Revision { entries: vec![entry], ..Revision::default() };
         Arc::new(LoadedRevision::new(revision.hash(), revision))
+    }
+
+    #[test]
+    fn member_that_is_sent_nothing_is_not_concerned() {
+        let empty = Arc::new(LoadedRevision::new(Revision::default().hash(), Revision::default()));
+        let mut comparison = RevisionComparison::new(Some(template("a: 1")), empty, SecretContent::Offered);
+        assert!(comparison.concerned(&AgentCache::with_agents([member(1)]).all(), "edge-uid").is_empty());
     }
 
     #[test]

@@ -33,6 +33,8 @@ pub struct FleetCounters {
     pub failures: Vec<AgentFailure>,
     /// The number of members that could refuse an offer: they accept offers, and were connected within the last minute.
     pub present: i64,
+    /// The number of other members that refuse their revision, and examples of them.
+    absent_refusals: (i64, Vec<AgentFailure>),
 }
 
 impl FleetCounters {
@@ -61,12 +63,12 @@ impl FleetCounters {
         let is_present = agent.is_connected() || agent.is_reconnecting(RECONNECT_GRACE_PERIOD, now);
         self.present += i64::from(is_present);
         counts.up_to_date += i64::from(has_applied && agent.is_connected());
-        if is_comparable
-            && is_present
-            && let OfferProgress::Refused(refusal) = &agent.progress
-        {
-            counts.failed += 1;
-            add_failure(&mut self.failures, agent, refusal.reason, &refusal.message);
+        if is_comparable && let OfferProgress::Refused(refusal) = &agent.progress {
+            let (absent, examples) = &mut self.absent_refusals;
+            let (failed, failures) =
+                if is_present { (&mut counts.failed, &mut self.failures) } else { (absent, examples) };
+            *failed += 1;
+            add_failure(failures, agent, refusal.reason, &refusal.message);
         }
     }
 }
@@ -110,6 +112,10 @@ pub fn count(
     for agent in members {
         let revision = offered.for_agent(&agent.uid, |key| agent.attributes.get(key), fleet_uid, String::clone);
         counters.add(agent, fleet_uid, revision, now);
+    }
+    // A fleet must not become ready because all agents have exited with an error.
+    if counters.counts.up_to_date == 0 && counters.counts.failed == 0 {
+        (counters.counts.failed, counters.failures) = std::mem::take(&mut counters.absent_refusals);
     }
     counters
 }
@@ -198,13 +204,22 @@ pub mod tests {
     }
 
     #[test]
-    fn refusals_count_only_while_the_agent_is_expected_to_be_connected() {
+    fn refusals_of_absent_agents_count_only_while_no_agent_runs_the_revision() {
         let mut returning = with(with(member(1), 1, "False", "ConnectionClosed"), 2, "False", "ConfigFailed");
-        assert_eq!(counters(vec![returning.clone()]).counts.failed, 0, "a disconnected agent is not counted");
+        assert_eq!(counters(vec![returning.clone()]).counts.failed, 1, "no agent runs the revision");
+        assert_eq!(
+            counters(vec![returning.clone(), member(2)]).counts.failed,
+            0,
+            "a disconnected agent is not counted"
+        );
         returning["status"]["conditions"][1]["lastTransitionTime"] = "2026-11-29T12:00:01Z".into();
-        assert_eq!(counters(vec![returning.clone()]).counts.failed, 1, "it was connected within the last minute");
+        assert_eq!(
+            counters(vec![returning.clone(), member(2)]).counts.failed,
+            1,
+            "it was connected within the last minute"
+        );
         let gone = with(returning, 1, "False", "AgentDisconnected");
-        assert_eq!(counters(vec![gone]).counts.failed, 0, "an agent that disconnected is not counted");
+        assert_eq!(counters(vec![gone, member(2)]).counts.failed, 0, "an agent that disconnected is not counted");
     }
 
     #[test]

@@ -124,9 +124,9 @@ async fn concerned_agents(
     members: &[Arc<AgentSummary>],
     context: &LeaderContext,
 ) -> Option<Vec<ConcernedAgent>> {
+    let is_evaluated = matches!(fleet.rollout_phase(), RolloutPhase::Progressing | RolloutPhase::Halted);
     let known = context.comparisons.lock().remove(&ObjectKey::of(fleet));
-    let status =
-        fleet.status.as_ref().filter(|_| offer.is_complete && fleet.rollout_phase() != RolloutPhase::Completed)?;
+    let status = fleet.status.as_ref().filter(|_| offer.is_complete && is_evaluated)?;
     let loaded = |hash: &Option<String>| offer.revisions.iter().find(|it| Some(it.hash().short()) == *hash).cloned();
     let (current, update) = (loaded(&status.current_revision), loaded(&status.update_revision)?);
     let new = RevisionComparison::new(current, update, context.replica.policy.secrets);

@@ -3,12 +3,16 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use kube::ResourceExt as _;
+use kube::{ResourceExt as _, runtime::controller::Action};
 
 use super::plan::plan;
 use crate::{
     api::{connection_settings::ConnectionSettings, reasons::ConnectionSettingsReason},
-    controllers::{context::LeaderContext, inputs::InputSnapshot, runtime::ReconcileResult},
+    controllers::{
+        context::LeaderContext,
+        inputs::InputSnapshot,
+        runtime::{RESYNC_INTERVAL, ReconcileResult},
+    },
     revisions::{connection_settings::to_revision_settings, validation::credentials::validate},
 };
 
@@ -27,6 +31,10 @@ async fn reconcile(settings: Arc<ConnectionSettings>, context: Arc<LeaderContext
         Err(incomplete) => vec![(ConnectionSettingsReason::InvalidReference, incomplete)],
     };
     let faults = context.connection_settings.compute(&inputs, find_faults).await?;
+    // Otherwise, tools could read that the settings were observed while a fleet is still ready with the previous ones.
+    if fleets.iter().any(|fleet| context.fleets.reported(fleet, &inputs.versions).is_none()) {
+        return Ok(Action::requeue(RESYNC_INTERVAL));
+    }
     let fleets: Vec<String> = fleets.iter().map(|fleet| fleet.name_any()).collect();
     let update = plan(&settings, &faults, &fleets, Timestamp::now());
     context.connection_settings.apply(&settings, update, &context.replica).await

@@ -69,3 +69,17 @@ async fn rollback_does_not_wait_for_the_interval_after_a_write_of_counters() {
     }
     assert_eq!(world.conditions(FLEET)[0], "Ready=False RolledBack");
 }
+
+#[tokio::test(start_paused = true)]
+async fn connection_settings_are_not_observed_before_their_fleets() {
+    let world = World::start();
+    world.server().forbidden = Some((Method::PATCH, FLEET));
+    world.apply(TOKEN, token("Bearer one"));
+    world.apply(SETTINGS, settings());
+    world.apply(FLEET, fleet(1, Some("edge")));
+    world.run_for(Duration::from_secs(10)).await;
+    assert_eq!(world.status(SETTINGS)["observedGeneration"], -1);
+    world.server().forbidden = None;
+    world.run_for(Duration::from_secs(40)).await;
+    assert_eq!(world.conditions(SETTINGS), ["Ready=True Valid"]);
+}

@@ -39,6 +39,14 @@ pub(super) fn is_previous(status: &AgentFleetStatus, hash: &str) -> bool {
     previous.is_some_and(|record| record.hash == hash)
 }
 
+/// Records that a user has undone the current revision. If it comes back, it must use the steps.
+pub(super) fn supersede_current(status: &mut AgentFleetStatus) {
+    let current = status.current_revision.as_deref();
+    if let Some(record) = status.revisions.iter_mut().find(|record| Some(short(&record.hash)) == current) {
+        record.outcome = RevisionOutcome::Superseded;
+    }
+}
+
 /// Removes revisions beyond the limit: first those that were never completed, then the oldest.
 pub(super) fn truncate(status: &mut AgentFleetStatus, spec: &AgentFleetSpec) {
     let used = [&status.current_revision, &status.update_revision, &spec.revision].map(Option::as_deref);

@@ -9,8 +9,8 @@ use kube::ResourceExt as _;
 
 use super::{
     history::{self, short},
-    steps::{NextStep, next_step},
-    verdict::{StepCriteria, StepEvaluation, after},
+    steps::{NextStep, next_step, substitute},
+    verdict::{StepCriteria, StepEvaluation, after, silence_period},
 };
 use crate::{
     agent_status::agent_summary::AgentSummary,
@@ -100,6 +100,7 @@ impl RolloutPlanner<'_> {
             self.report("RevisionCreated", format!("the rollout of revision {} has started", short(wanted)));
             self.start_attempt();
             if is_undo {
+                history::supersede_current(&mut self.status);
                 self.promote();
             }
         }
@@ -174,7 +175,7 @@ impl RolloutPlanner<'_> {
         let Some(concerned) = self.inputs.concerned else { return Some(FleetReason::Progressing) };
         let RolloutCounts { given, succeeded, pending, failed, concerned: total } = self.evaluate(concerned);
         let has_begun = self.rollout.step_number() > 0;
-        if self.is_continued() {
+        if self.is_continued() && !matches!(self.next_step(concerned), NextStep::Wait) {
             // Failed templates of the whole fleet must not hide the failures of the first step.
             self.rollout.accepted_failures = if has_begun { failed } else { 0 };
             return self.pass_step(concerned);
@@ -190,9 +191,14 @@ impl RolloutPlanner<'_> {
             None
         } else if self.are_agents_joining() {
             Some(FleetReason::Progressing)
+        } else if let Some(threshold) = substitute(&self.rollout, concerned, self.now).filter(|_| self.may_add_agents())
+        {
+            self.begin_step(1, threshold);
+            self.evaluate(concerned);
+            Some(FleetReason::RollingOut)
         } else if !is_passed {
             Some(if connected == 0 { FleetReason::WaitingForAgents } else { FleetReason::RollingOut })
-        } else if self.is_manual() {
+        } else if self.is_manual() && !self.is_continued() {
             Some(FleetReason::AwaitingContinue)
         } else if is_for_all || self.may_add_agents() {
             self.pass_step(concerned)
@@ -206,8 +212,12 @@ impl RolloutPlanner<'_> {
         start.is_some_and(|start| self.now < after(start.0, JOIN_PERIOD))
     }
 
+    fn next_step(&self, concerned: &[ConcernedAgent]) -> NextStep {
+        next_step(&self.fleet.spec.rollout.steps, &self.rollout, concerned, self.now)
+    }
+
     fn pass_step(&mut self, concerned: &[ConcernedAgent]) -> Option<FleetReason> {
-        match next_step(&self.fleet.spec.rollout.steps, &self.rollout, concerned, self.now) {
+        match self.next_step(concerned) {
             NextStep::Begin(number, threshold) => {
                 self.begin_step(number, threshold);
                 self.evaluate(concerned);
@@ -224,11 +234,13 @@ impl RolloutPlanner<'_> {
 
     fn evaluate(&mut self, concerned: &[ConcernedAgent]) -> RolloutCounts {
         let (soak, progress_deadline) = self.periods();
+        let reached = self.fleet.spec.rollout.steps.iter().take(self.rollout.step_number());
         let criteria = StepCriteria {
             fleet_uid: self.fleet.metadata.uid.as_deref().unwrap_or_default(),
             update: self.update(),
             rollout: &self.rollout,
             soak,
+            shortest_soak: reached.map(RolloutStep::soak_time).min().unwrap_or_default(),
             progress_deadline,
             observed_since: self.observed_since(),
             timeout: self.timeout(concerned),
@@ -258,13 +270,22 @@ impl RolloutPlanner<'_> {
     /// Returns when the step has taken too long. The timer runs while an agent is connected and the fleet is
     /// `Reconciling`. That condition is absent while the rollout waits for a user.
     fn timeout(&self, concerned: &[ConcernedAgent]) -> Timestamp {
-        let connected = concerned.iter().filter(|member| member.agent.is_connected());
-        let connected_since = connected.filter_map(|member| Some(member.agent.connected.as_ref()?.since)).min();
+        let threshold = Threshold::of(&self.rollout);
+        let are_all_admitted = concerned.iter().all(|member| threshold.includes(member.position(&self.rollout)));
+        let since = |agent: &AgentSummary| {
+            // If all agents have the update, their reconnects must not restart the timer: it may be a crash loop.
+            let offered = agent.revision.as_ref().filter(|it| are_all_admitted && it.epoch >= self.rollout.attempt);
+            let connected = agent.connected.as_ref()?.since;
+            Some(offered.map_or(connected, |offered| connected.min(offered.undisturbed_since)))
+        };
+        let connected = concerned.iter().map(|member| &*member.agent).filter(|agent| agent.is_connected());
+        let silence = connected.clone().map(|agent| silence_period(agent, &self.rollout)).max().unwrap_or_default();
+        let connected_since = connected.filter_map(since).min();
         let reconciling = find(&self.status.conditions, ConditionType::Reconciling).filter(|_| self.may_add_agents());
         let Some((connected_since, reconciling)) = connected_since.zip(reconciling) else { return Timestamp::MAX };
         let (soak, progress_deadline) = self.periods();
         let start = self.observed_since().max(connected_since).max(reconciling.last_transition_time.0);
-        after(start, (soak + progress_deadline) * 2)
+        after(start, (soak + silence + progress_deadline) * 2)
     }
 
     fn begin_step(&mut self, number: usize, threshold: Threshold) {

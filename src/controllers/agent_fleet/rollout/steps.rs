@@ -3,13 +3,19 @@
 use jiff::{SignedDuration, Timestamp};
 
 use crate::{
-    api::rollout::{RolloutStatus, RolloutStep},
+    api::{
+        condition::ConditionStatus,
+        rollout::{RolloutStatus, RolloutStep},
+    },
     controllers::agent_fleet::concerned_agents::ConcernedAgent,
     fleets::Threshold,
 };
 
 /// How long an agent that has lost its connection is expected to return.
 const RECONNECT_PERIOD: SignedDuration = SignedDuration::from_mins(10);
+
+/// How often the first step gets another agent. The update itself may be the reason why its agents leave the fleet.
+const MAX_SUBSTITUTES: i64 = 2;
 
 /// What follows a step.
 pub(super) enum NextStep {
@@ -34,9 +40,7 @@ pub(super) fn next_step(
     let connected = concerned.iter().filter(|member| member.agent.is_connected() && member.error.is_none());
     let mut order: Vec<_> = connected.map(|member| member.position(rollout)).collect();
     order.sort_unstable();
-    // A threshold for one of a few agents would include many of those that are about to return.
-    let returning = concerned.iter().filter(|member| member.agent.is_reconnecting(RECONNECT_PERIOD, now)).count();
-    if order.is_empty() || returning > order.len() {
+    if order.is_empty() || are_most_reconnecting(concerned, now) {
         return NextStep::Wait;
     }
     if rollout.step_number() == 0 && rollout.selector.is_some() {
@@ -51,4 +55,27 @@ pub(super) fn next_step(
         }
     }
     NextStep::Complete
+}
+
+/// A threshold for one of a few connected agents would include many of those that are about to return.
+fn are_most_reconnecting(concerned: &[ConcernedAgent], now: Timestamp) -> bool {
+    let returning = concerned.iter().filter(|member| member.agent.is_reconnecting(RECONNECT_PERIOD, now)).count();
+    returning > concerned.iter().filter(|member| member.agent.is_connected()).count()
+}
+
+/// Returns a threshold that adds the next healthy agent to the first step, if the agents of that step prove nothing:
+/// they were gone before they got the update, or were already unhealthy.
+pub(super) fn substitute(rollout: &RolloutStatus, concerned: &[ConcernedAgent], now: Timestamp) -> Option<Threshold> {
+    // The first step and each substitute have raised the epoch by one.
+    let may_grow = rollout.step_number() == 1 && rollout.epoch - rollout.attempt <= MAX_SUBSTITUTES;
+    let is_decided = rollout.agents.succeeded == rollout.agents.given;
+    if !may_grow || !is_decided || rollout.selector.is_some() || are_most_reconnecting(concerned, now) {
+        return None;
+    }
+    let healthy = concerned.iter().filter(|ConcernedAgent { agent, error, .. }| {
+        let is_unhealthy = agent.healthy.as_ref().is_some_and(|health| health.status == ConditionStatus::False);
+        agent.is_connected() && error.is_none() && !is_unhealthy
+    });
+    let first = healthy.map(|member| member.position(rollout)).min()?;
+    Some(Threshold::up_to(first)).filter(|threshold| *threshold > Threshold::of(rollout))
 }

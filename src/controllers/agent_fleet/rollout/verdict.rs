@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use opamp::session::SILENCE_LIMIT;
 
 use crate::{
     agent_status::agent_summary::{AgentSummary, OfferProgress, RevisionSummary},
     api::{
+        agent::AgentTransport,
         agent_fleet::AgentFailure,
         condition::ConditionStatus,
         reasons::AgentReason,
-        rollout::{RolloutCounts, RolloutStatus},
+        rollout::{RESTART_WINDOW, RolloutCounts, RolloutStatus},
     },
     controllers::agent_fleet::{concerned_agents::ConcernedAgent, fleet_counters::add_failure},
     fleets::Threshold,
@@ -44,6 +46,8 @@ pub(super) struct StepCriteria<'a> {
     pub update: &'a str,
     pub rollout: &'a RolloutStatus,
     pub soak: Duration,
+    /// The shortest soak of this step and the earlier ones.
+    pub shortest_soak: Duration,
     pub progress_deadline: Duration,
     /// No period starts earlier: the step has begun, or this replica has become the leader.
     pub observed_since: Timestamp,
@@ -54,6 +58,19 @@ pub(super) struct StepCriteria<'a> {
 
 pub(super) fn after(start: Timestamp, period: Duration) -> Timestamp {
     start.checked_add(period).unwrap_or(Timestamp::MAX)
+}
+
+/// Returns how much longer than `soak` an agent must appear to be connected. An agent that polls does so until it has
+/// been silent for minutes. Without this wait in the first step, agents that the update has killed would pass all steps.
+pub(super) fn silence_period(agent: &AgentSummary, rollout: &RolloutStatus) -> Duration {
+    let polls = agent.connection.as_ref().is_some_and(|connection| connection.transport == AgentTransport::Http);
+    let is_first = polls && rollout.step_number() == 1 && Threshold::of(rollout) != Threshold::All;
+    let reason = agent.connected.as_ref().map(|connected| &*connected.reason);
+    if is_first || reason == Some(AgentReason::HeartbeatMissing.declaration().name) {
+        SILENCE_LIMIT
+    } else {
+        Duration::ZERO
+    }
 }
 
 impl StepCriteria<'_> {
@@ -113,7 +130,8 @@ impl StepCriteria<'_> {
     fn refusal<'a>(&self, agent: &'a AgentSummary, revision: &RevisionSummary) -> Option<AgentVerdict<'a>> {
         let OfferProgress::Refused(refusal) = &agent.progress else {
             let crash_loop = AgentVerdict::Failed("CrashLoop", "the agent restarted twice within 10 minutes");
-            return (revision.restarts >= CRASH_LOOP_RESTARTS).then_some(crash_loop);
+            let is_recent = self.now.duration_since(revision.undisturbed_since) < RESTART_WINDOW;
+            return (is_recent && revision.restarts >= CRASH_LOOP_RESTARTS).then_some(crash_loop);
         };
         let failed = AgentVerdict::Failed(refusal.reason, &refusal.message);
         // The agent's replica offers again what failed in an earlier attempt.
@@ -128,11 +146,14 @@ impl StepCriteria<'_> {
         let session = agent.connection.as_ref().map(|connection| connection.since);
         let since = changes.chain(session).fold(revision.undisturbed_since, Timestamp::max);
         let late = |since, why| self.once(since, self.progress_deadline, AgentVerdict::Failed(DEADLINE_EXCEEDED, why));
+        let silence = silence_period(agent, self.rollout);
         if let Some(left) = agent.connected.as_ref().filter(|_| !agent.is_connected()).map(|it| it.since) {
             let was_working = agent.progress == OfferProgress::Applied && !is_unhealthy;
-            return if self.rollout.step_started_at.as_ref().is_some_and(|start| left < start.0) {
+            let has_soaked = |soak: Duration| was_working && (soak.is_zero() || after(since, soak + silence) <= left);
+            let has_left_before = self.rollout.step_started_at.as_ref().is_some_and(|start| left < start.0);
+            return if has_left_before && has_soaked(self.shortest_soak) {
                 AgentVerdict::NotCounted
-            } else if was_working && (self.soak.is_zero() || after(since, self.soak) <= left) {
+            } else if has_soaked(self.soak) {
                 AgentVerdict::Succeeded
             } else {
                 late(left, "the agent disconnected after it was offered the update")
@@ -140,10 +161,11 @@ impl StepCriteria<'_> {
         }
         match agent.progress {
             _ if is_unhealthy => late(since, "the agent is unhealthy; see its status.health"),
-            OfferProgress::Applied => self.once(since, self.soak, AgentVerdict::Succeeded),
+            OfferProgress::Applied => self.once(since, self.soak + silence, AgentVerdict::Succeeded),
+            OfferProgress::Connecting => AgentVerdict::Pending(self.timeout),
             // Old supervisors do not report content that they already have.
             OfferProgress::Unanswered => {
-                self.once(since, self.progress_deadline.max(self.soak), AgentVerdict::Succeeded)
+                self.once(since, self.progress_deadline.max(self.soak + silence), AgentVerdict::Succeeded)
             }
             OfferProgress::Applying | OfferProgress::Refused(_) => late(since, "the agent has not applied the update"),
         }

@@ -1,6 +1,8 @@
 //! Checks twelve properties of the planner with random events. If a case fails, proptest prints its seed and keeps it
 //! in `proptest-regressions/`.
 
+use std::sync::Arc;
+
 use kube::ResourceExt as _;
 use proptest::{collection::vec, prelude::*, sample::select};
 use serde_json::{Value, json};
@@ -105,7 +107,8 @@ impl RolloutModel {
             fleet.reconcile();
             let write = FleetWrite { before: &before, after: fleet };
             write.check();
-            self.writes = if write.is_same_step() { self.writes } else { 0 } + usize::from(write.is_decision());
+            self.writes = if write.is_same_step() && !write.is_substitution() { self.writes } else { 0 }
+                + usize::from(write.is_decision());
             assert!(self.writes <= 3, "12: a step takes at most 3 writes");
         }
         if kill.is_some() {
@@ -160,6 +163,19 @@ impl FleetWrite<'_> {
         self.is_same_attempt() && self.before.rollout().step == self.after.rollout().step
     }
 
+    /// Returns whether the first step has begun again, because none of its agents is connected and healthy.
+    fn is_substitution(&self) -> bool {
+        let (before, after) = (self.before.rollout(), self.after.rollout());
+        let is_witness = |(agent, offer): (&Arc<AgentSummary>, Option<String>)| {
+            offer == self.before.status().update_revision
+                && agent.is_connected()
+                && agent.healthy.as_ref().unwrap().status == True
+        };
+        (before.step_number(), after.step_number()) == (1, 1)
+            && before.step_started_at != after.step_started_at
+            && !self.before.members.iter().zip(self.before.offers()).any(is_witness)
+    }
+
     fn command(&self) -> Option<RolloutVerb> {
         let command: RolloutCommand = self.before.fleet.annotations().get(ROLLOUT_ANNOTATION)?.parse().unwrap();
         (command.attempt == self.before.rollout().attempt).then_some(command.verb)
@@ -168,8 +184,9 @@ impl FleetWrite<'_> {
     /// Returns whether a user has passed the step, or has asked for all agents at once.
     fn is_forced(&self) -> bool {
         let (before, after) = (self.before.rollout(), self.after.rollout());
-        let mut completed = self.before.status().revisions.iter().filter(|it| it.outcome == RevisionOutcome::Completed);
-        let is_return = completed.by_ref().take(2).any(|record| Some(&*record.hash) == self.after.wanted);
+        let completed = self.before.status().revisions.iter().filter(|it| it.outcome == RevisionOutcome::Completed);
+        let is_return = completed.take(2).any(|record| Some(&*record.hash) == self.after.wanted)
+            || self.before.status().current_revision.as_deref() == self.after.wanted;
         let verbs = [RolloutVerb::Promote, RolloutVerb::Continue(before.step_number())];
         is_return || before.at_once && after.at_once || self.command().is_some_and(|verb| verbs.contains(&verb))
     }
@@ -207,7 +224,7 @@ impl FleetWrite<'_> {
         if self.after.fleet.spec.rollout.paused || self.after.wanted.is_none() {
             assert!(is_current || self.is_same_attempt() && new <= old, "11: a pause admits no agent");
         }
-        let is_first_step = old == Threshold::NONE && after.step_number() == 1;
+        let is_first_step = old == Threshold::NONE && after.step_number() == 1 || self.is_substitution();
         if (new > old || after.phase == RolloutPhase::Completed) && !is_first_step && !self.is_forced() {
             assert_ne!(self.after.status().update_revision.as_deref(), Some("bad"), "4: it stays in the first step");
             self.check_gate();
@@ -222,7 +239,10 @@ impl FleetWrite<'_> {
         let has_soaked = |agent: &&AgentSummary| {
             let revision = agent.revision.as_ref().unwrap();
             let is_healthy = revision.was_unhealthy || agent.healthy.as_ref().unwrap().status == True;
-            is_healthy && revision.undisturbed_since + step.soak_time() <= fleet.now
+            let since = revision.undisturbed_since;
+            // A new leader has not seen the soak so far.
+            let since = if agent.is_connected() { since.max(fleet.leading_since) } else { since };
+            is_healthy && since + step.soak_time() <= fleet.now
         };
         assert!(!step.is_manual() && working.iter().any(has_soaked), "3: an agent has succeeded");
         let accepted = usize::try_from(rollout.accepted_failures).unwrap();
@@ -291,6 +311,13 @@ proptest! {
             model.finish();
             (model.fleet.reason, model.fleet.offers(), model.fleet.received)
         });
+        if ["bad", "sick"].contains(&update) {
+            let first = &strategy["steps"][0];
+            let agents = if first.is_null() { 1 } else if first["agents"] == 2 { size.min(2) } else { size.div_ceil(5) };
+            prop_assert_eq!(killed.2[update].len(), agents, "4: only the first step gets it");
+            let is_rolled_back = killed.1.iter().all(|offer| offer.as_deref() == Some("first"));
+            prop_assert_eq!(is_rolled_back, strategy["failurePolicy"] != "Pause", "4: the fleet recovers");
+        }
         prop_assert_eq!(undisturbed, killed, "8");
     }
 }

@@ -4,8 +4,9 @@ use serde_json::json;
 
 use super::simulation::{SimulatedFleet, refused};
 use crate::{
-    agent_status::agent_summary::OfferProgress,
+    agent_status::agent_summary::{ConnectionSummary, OfferProgress},
     api::{
+        agent::AgentTransport,
         agent_fleet::RevisionOutcome,
         condition::ConditionStatus::{False, True},
         reasons::FleetReason::{
@@ -34,7 +35,9 @@ fn rollout_messages_show_the_progress_and_the_next_command() {
 fn state_of_the_first_agent_decides_when_and_how_its_step_ends() {
     type Fault = fn(&mut SimulatedFleet, usize);
     let late = Some("ProgressDeadlineExceeded");
-    let cases: [(&str, Fault, i64, Option<&str>); 7] = [
+    let cases: [(&str, Fault, i64, Option<&str>); 9] = [
+        ("polls", poll, 30 + 300, None),
+        ("tries settings", |fleet, it| fleet.agent(it).progress = OfferProgress::Connecting, 2 * (30 + 600), late),
         ("one restart", |fleet, it| fleet.agent(it).revision.as_mut().unwrap().restarts = 1, 30, None),
         ("two restarts", |fleet, it| fleet.agent(it).revision.as_mut().unwrap().restarts = 2, 5, Some("CrashLoop")),
         ("no report", |fleet, it| fleet.agent(it).progress = OfferProgress::Unanswered, 600, None),
@@ -168,4 +171,71 @@ fn disconnected_members_do_not_raise_the_tolerated_refusals() {
     assert_eq!(fleet.run(5), Completed);
     fleet.set_connected(1..100, False);
     assert_eq!(fleet.run(60), AgentsFailed);
+}
+
+fn poll(fleet: &mut SimulatedFleet, agent: usize) {
+    let (replica, incarnation, transport) = ("replica-0".into(), "first".into(), AgentTransport::Http);
+    fleet.agent(agent).connection =
+        Some(ConnectionSummary { replica, incarnation, epoch: 1, since: fleet.now, transport, pod: None });
+}
+
+#[test]
+fn agent_that_was_already_unhealthy_does_not_prove_the_first_step() {
+    let (mut fleet, mut rehearsal) = (SimulatedFleet::with(100, &json!({})), SimulatedFleet::with(100, &json!({})));
+    rehearsal.edit("sick").run(10);
+    fleet.set_healthy(rehearsal.having("sick"), False);
+    assert_eq!((fleet.edit("sick").run(700), fleet.received["sick"].len()), (RolledBack, 2));
+}
+
+#[test]
+fn first_step_replaces_an_agent_that_has_left_the_fleet_twice_at_most() {
+    for (lost, expected) in [(2, Completed), (3, RolledBack)] {
+        let mut fleet = SimulatedFleet::twenty();
+        fleet.edit("second").run(5);
+        for _ in 0..lost {
+            fleet.run(5);
+            fleet.agents.remove(fleet.having("second")[0]);
+            fleet.members.pop();
+        }
+        assert_eq!(fleet.run(1_300), expected, "{lost}");
+    }
+}
+
+#[test]
+fn update_is_rolled_back_if_the_only_agent_reconnects_all_the_time() {
+    let mut fleet = SimulatedFleet::with(1, &json!({}));
+    fleet.edit("second").run(10);
+    for _ in 0..200 {
+        fleet.set_connected([0], False);
+        fleet.set_connected([0], True);
+        poll(&mut fleet, 0);
+        fleet.run(10);
+    }
+    assert_eq!(fleet.reason, RolledBack);
+}
+
+#[test]
+fn undone_revision_comes_back_step_by_step() {
+    let mut fleet = SimulatedFleet::twenty();
+    fleet.edit("second").run(300);
+    fleet.edit("first").run(60);
+    assert_eq!((fleet.edit("second").run(10), fleet.having("second").len()), (RollingOut, 1));
+}
+
+#[test]
+fn agent_that_the_update_has_disconnected_still_counts_in_the_next_step() {
+    let mut fleet = SimulatedFleet::twenty();
+    fleet.edit("second").run(10);
+    fleet.set_connected(fleet.having("second"), False);
+    assert_eq!((fleet.command(Continue(1)).run(700), &*fleet.rollout().step), (RolledBack, "2/4"));
+}
+
+#[test]
+fn continue_accepts_no_failures_while_the_next_step_waits() {
+    let mut fleet = SimulatedFleet::twenty();
+    fleet.edit("second").run(10);
+    fleet.set_connected(fleet.having("first"), False);
+    assert_eq!(fleet.command(Continue(1)).run(60), WaitingForAgents);
+    fleet.agent(fleet.having("second")[0]).progress = refused(fleet.now);
+    assert_eq!(fleet.run(5), RolledBack);
 }
