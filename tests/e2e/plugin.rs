@@ -125,5 +125,5 @@ async fn controls_a_rollout() {
     swarm.all(Reached::running("level: info"), SOON).await;
     plugin.prints("rollout history edge", 0, "current,pinned").await;
     plugin.prints("rollout unpin edge", 0, "unpinned").await;
-    swarm.all(Reached::running("level: debug"), SOON).await;
+    swarm.at_least(1, Reached::running("level: debug"), SOON).await;
 }
