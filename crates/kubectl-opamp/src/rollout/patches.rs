@@ -61,7 +61,7 @@ pub(super) fn undo(revision: Option<&str>, fleet: &AgentFleet) -> Result<Value> 
     let current = fleet.status.as_ref().and_then(|status| status.current_revision.as_deref());
     let revision = match (revision, &fleet.spec.revision) {
         (Some(revision), _) => Some(kept_revision(revision, fleet)?),
-        // The previous revision is now the one that the first undo has removed. All agents would get it at once.
+        // A repeated command would move all agents back by one more revision, at once.
         (None, Some(pinned)) => bail!(
             "fleet {} is already pinned to {pinned}; to choose another revision, add --to-revision",
             fleet.name_any()
