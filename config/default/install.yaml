@@ -418,6 +418,29 @@ spec:
                     - name
                     x-kubernetes-list-type: map
                 type: object
+              packages:
+                description: |-
+                  The AgentPackages of this namespace that the members install, at most
+                  16. Members delete the packages that the list does not contain; if it is
+                  empty, they keep all. With two equal package names or two TopLevel
+                  packages, the fleet is `Stalled, PackageClash`. A member gets new files
+                  after it has installed its packages. A rollback reverses this order.
+                items:
+                  description: A package of a fleet.
+                  properties:
+                    name:
+                      description: The name of an AgentPackage in the fleet's namespace.
+                      maxLength: 253
+                      minLength: 1
+                      type: string
+                  required:
+                  - name
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
               priority:
                 description: |-
                   Decides which fleet an agent joins if several select it. Fleets in the
@@ -874,6 +897,51 @@ spec:
                     format: int64
                     minimum: 0
                     type: integer
+                  packages:
+                    description: |-
+                      The members by the state of their packages. Absent if the revisions of
+                      the members have no packages.
+                    properties:
+                      downloading:
+                        description: Members that are downloading a package.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      installFailed:
+                        description: Members that failed to install a package, or
+                          that no artifact selects.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      installPending:
+                        description: Members that have not started the installation.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      installed:
+                        description: Members that have all packages of their revision.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      installing:
+                        description: Members that are installing a package.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      unsupported:
+                        description: Members that do not accept packages, or do not
+                          report the result.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                    required:
+                    - downloading
+                    - installFailed
+                    - installPending
+                    - installed
+                    - installing
+                    - unsupported
+                    type: object
                   pendingApproval:
                     description: Members that wait for a user's approval, see `spec.enrollment.approval`.
                     format: int64
@@ -893,7 +961,7 @@ spec:
                   upToDate:
                     description: |-
                       Connected members that have applied the configuration of their revision,
-                      or for which it contains none.
+                      or for which it contains none, and that have installed its packages.
                     format: int64
                     minimum: 0
                     type: integer
@@ -1279,6 +1347,439 @@ metadata:
     app.kubernetes.io/instance: opamp-operator
     app.kubernetes.io/name: opamp-operator
     app.kubernetes.io/version: 0.1.0
+  name: agentpackages.opamp.dev
+spec:
+  group: opamp.dev
+  names:
+    categories:
+    - opamp
+    kind: AgentPackage
+    plural: agentpackages
+    shortNames:
+    - apkg
+    singular: agentpackage
+  scope: Namespaced
+  versions:
+  - additionalPrinterColumns:
+    - description: Whether everything that the package refers to exists.
+      jsonPath: .status.conditions[?(@.type=="Ready")].status
+      name: Ready
+      type: string
+    - description: The offered version.
+      jsonPath: .spec.version
+      name: Version
+      type: string
+    - description: Time since the package was created.
+      jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    - description: Why the package is ready or not.
+      jsonPath: .status.conditions[?(@.type=="Ready")].reason
+      name: Reason
+      priority: 1
+      type: string
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: |-
+          A file that agents download and install, such as their own executable.
+
+          An AgentPackage has no effect until an AgentFleet names it in
+          `spec.packages`. It is then part of the fleet's revision. The operator only
+          tells agents where the file is; it neither downloads nor serves the file.
+        properties:
+          spec:
+            description: One version of a package, with a file for each platform.
+            properties:
+              artifacts:
+                description: |-
+                  The files, 1 to 16. An agent gets the first one whose selector matches.
+                  If none matches, the agent is `PackagesInstalled=False, NoArtifact`.
+                items:
+                  description: The file of a package for one platform.
+                  properties:
+                    headers:
+                      description: HTTP headers that agents send with the download
+                        request. At most 8.
+                      items:
+                        description: An HTTP header.
+                        properties:
+                          name:
+                            description: The name of the header, of 1 to 128 characters.
+                            maxLength: 128
+                            minLength: 1
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'name: must be the name of an HTTP header'
+                              rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                          value:
+                            description: |-
+                              The value, of at most 8192 characters. Do not use this field for
+                              secrets.
+                              Exactly one of `value` and `valueFrom` is set.
+                            maxLength: 8192
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'value: control characters are not allowed
+                                in a header'
+                              rule: '!self.matches(''[[:cntrl:]]'')'
+                          valueFrom:
+                            description: |-
+                              The key of a Secret that contains the value. Agents get it unchanged:
+                              for `Authorization`, the key must contain `Bearer ` and the token. When
+                              the value changes, agents are offered the new one at once.
+                              Exactly one of `value` and `valueFrom` is set.
+                            properties:
+                              secretKeyRef:
+                                description: A key of a Secret in this namespace.
+                                properties:
+                                  key:
+                                    description: The key in the object's data, of
+                                      1 to 253 characters.
+                                    maxLength: 253
+                                    minLength: 1
+                                    type: string
+                                    x-kubernetes-validations:
+                                    - message: 'key: must be a data key of letters,
+                                        digits, ''-'', ''_'' and ''.'''
+                                      rule: self.matches('^[A-Za-z0-9._-]+$')
+                                  name:
+                                    description: The name of the object, of 1 to 253
+                                      characters.
+                                    maxLength: 253
+                                    minLength: 1
+                                    type: string
+                                    x-kubernetes-validations:
+                                    - message: 'name: must be an object''s name of
+                                        lower case letters, digits, ''-'' and ''.'''
+                                      rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                                required:
+                                - key
+                                - name
+                                type: object
+                            required:
+                            - secretKeyRef
+                            type: object
+                        required:
+                        - name
+                        type: object
+                        x-kubernetes-validations:
+                        - message: a header needs exactly one of value and valueFrom
+                          rule: has(self.value) != has(self.valueFrom)
+                      maxItems: 8
+                      type: array
+                      x-kubernetes-list-type: atomic
+                    selector:
+                      description: |-
+                        Selects the agents that get this file, for example by `os.type` and
+                        `host.arch`. If absent, all agents match.
+                      properties:
+                        matchAttributes:
+                          additionalProperties:
+                            maxLength: 256
+                            type: string
+                          description: |-
+                            Attributes and their required values. Identifying and non-identifying
+                            attributes are equivalent; if an agent reports the same key in both, the
+                            identifying value is used. Values that are not strings are compared in
+                            their JSON form, as in `status.attributes` of the Agent.
+                            At most 32 keys, values of at most 256 characters.
+                          maxProperties: 32
+                          type: object
+                          x-kubernetes-map-type: atomic
+                          x-kubernetes-validations:
+                          - message: 'matchAttributes: an attribute''s name must not
+                              be empty'
+                            rule: '!('''' in self)'
+                        matchExpressions:
+                          description: |-
+                            Requirements for attributes. All of them must be met, together with
+                            `matchAttributes`. At most 32.
+                          items:
+                            description: A requirement for one attribute.
+                            properties:
+                              key:
+                                description: The attribute's name, such as `os.type`,
+                                  of 1 to 256 characters.
+                                maxLength: 256
+                                minLength: 1
+                                type: string
+                              operator:
+                                description: |-
+                                  How the attribute is compared.
+
+                                  Possible values:
+                                  - `In`: the attribute has one of the values.
+                                  - `NotIn`: the attribute has none of the values, or is absent.
+                                  - `Exists`: the attribute is present, with any value.
+                                  - `DoesNotExist`: the attribute is absent.
+                                enum:
+                                - In
+                                - NotIn
+                                - Exists
+                                - DoesNotExist
+                                type: string
+                              values:
+                                description: |-
+                                  The values for `In` and `NotIn`, at least one. Absent for `Exists` and
+                                  `DoesNotExist`. At most 64 values of at most 256 characters.
+                                items:
+                                  maxLength: 256
+                                  type: string
+                                maxItems: 64
+                                type: array
+                                x-kubernetes-list-type: atomic
+                            required:
+                            - key
+                            - operator
+                            type: object
+                            x-kubernetes-validations:
+                            - message: 'values: the operators In and NotIn need at
+                                least one value'
+                              rule: '!(self.operator in [''In'', ''NotIn'']) || (has(self.values)
+                                && size(self.values) > 0)'
+                            - message: 'values: must be absent with the operators
+                                Exists and DoesNotExist'
+                              rule: '!(self.operator in [''Exists'', ''DoesNotExist''])
+                                || !has(self.values) || size(self.values) == 0'
+                          maxItems: 32
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      type: object
+                    sha256:
+                      description: The SHA-256 of the file as 64 hex digits. Agents
+                        verify it.
+                      maxLength: 128
+                      type: string
+                      x-kubernetes-validations:
+                      - message: 'sha256: must be 64 hex digits, as sha256sum prints
+                          them'
+                        rule: self.matches('^[0-9a-fA-F]{64}$')
+                    signature:
+                      description: |-
+                        A detached signature of the file in base64, of at most 32768 characters.
+                        Agents get the decoded bytes. The agent defines their format.
+                      maxLength: 32768
+                      pattern: ^[A-Za-z0-9+/]*={0,2}$
+                      type: string
+                    signatureFrom:
+                      description: |-
+                        The key of a ConfigMap or Secret that contains the signature. Agents get
+                        its bytes unchanged, and a change creates a revision.
+                      properties:
+                        configMapKeyRef:
+                          description: A key of a ConfigMap in this namespace, in
+                            its `data` or `binaryData`.
+                          properties:
+                            key:
+                              description: The key in the object's data, of 1 to 253
+                                characters.
+                              maxLength: 253
+                              minLength: 1
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'key: must be a data key of letters, digits,
+                                  ''-'', ''_'' and ''.'''
+                                rule: self.matches('^[A-Za-z0-9._-]+$')
+                            name:
+                              description: The name of the object, of 1 to 253 characters.
+                              maxLength: 253
+                              minLength: 1
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'name: must be an object''s name of lower
+                                  case letters, digits, ''-'' and ''.'''
+                                rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                          required:
+                          - key
+                          - name
+                          type: object
+                        secretKeyRef:
+                          description: |-
+                            A key of a Secret in this namespace. Agents get its content as a part of
+                            their configuration. The operator offers it only over TLS, unless it is
+                            started with `--plaintext-secrets`; otherwise the fleet is
+                            `Stalled, SecretsNeedTls`. The content never appears in a status, an
+                            event or a log.
+                          properties:
+                            key:
+                              description: The key in the object's data, of 1 to 253
+                                characters.
+                              maxLength: 253
+                              minLength: 1
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'key: must be a data key of letters, digits,
+                                  ''-'', ''_'' and ''.'''
+                                rule: self.matches('^[A-Za-z0-9._-]+$')
+                            name:
+                              description: The name of the object, of 1 to 253 characters.
+                              maxLength: 253
+                              minLength: 1
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'name: must be an object''s name of lower
+                                  case letters, digits, ''-'' and ''.'''
+                                rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                          required:
+                          - key
+                          - name
+                          type: object
+                      type: object
+                      x-kubernetes-validations:
+                      - message: exactly one of configMapKeyRef and secretKeyRef must
+                          be set
+                        rule: has(self.configMapKeyRef) != has(self.secretKeyRef)
+                    url:
+                      description: |-
+                        Where agents download the file: an `http` or `https` URL of at most 2048
+                        characters. Agents get it unchanged. It should end with the file name,
+                        because some agents derive the archive type from the suffix.
+                      maxLength: 2048
+                      type: string
+                      x-kubernetes-validations:
+                      - message: 'url: must be the http or https URL of a file, without
+                          user or fragment'
+                        rule: self.matches('^https?://[^/?#@[:space:]]+/[^#[:space:]]+$')
+                  required:
+                  - sha256
+                  - url
+                  type: object
+                  x-kubernetes-validations:
+                  - message: an artifact can have only one of signature and signatureFrom
+                    rule: '!(has(self.signature) && has(self.signatureFrom))'
+                maxItems: 16
+                minItems: 1
+                type: array
+                x-kubernetes-list-type: atomic
+              packageName:
+                description: |-
+                  The name by which agents know the package, of at most 253 printable
+                  ASCII characters. Some agents expect the empty name for their own
+                  executable. Default: the name of this object.
+                maxLength: 253
+                pattern: ^[ -~]*$
+                type: string
+              type:
+                description: |-
+                  The role of the package.
+
+                  Possible values:
+                  - `TopLevel`: the agent itself. A fleet can have one such package.
+                  - `Addon`: an addition to the agent, such as a plugin.
+
+                  Default: `TopLevel`.
+                enum:
+                - TopLevel
+                - Addon
+                type: string
+              version:
+                description: |-
+                  The version that agents report after the installation, of 1 to 128
+                  characters. The operator does not compare versions.
+                maxLength: 128
+                minLength: 1
+                type: string
+            required:
+            - artifacts
+            - version
+            type: object
+          status:
+            default:
+              observedGeneration: -1
+            description: The observed state of the object. Only the operator writes
+              it.
+            properties:
+              conditions:
+                description: |-
+                  `Ready` is always present; `Reconciling` and `Stalled` only while they
+                  are True.
+                items:
+                  properties:
+                    lastTransitionTime:
+                      description: When `status` last changed.
+                      format: date-time
+                      type: string
+                    message:
+                      description: Explains the reason for this object and what to
+                        do.
+                      maxLength: 32768
+                      type: string
+                    observedGeneration:
+                      description: The `metadata.generation` that the condition describes.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    reason:
+                      description: The reason in one word. The reference lists all
+                        reasons and what to do.
+                      maxLength: 128
+                      minLength: 1
+                      type: string
+                    status:
+                      description: 'The status of the condition: `True`, `False` or
+                        `Unknown`.'
+                      enum:
+                      - "True"
+                      - "False"
+                      - Unknown
+                      type: string
+                    type:
+                      description: The type of the condition, such as `Ready`.
+                      maxLength: 64
+                      minLength: 1
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - message
+                  - reason
+                  - status
+                  - type
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
+              fleets:
+                description: The names of the fleets that use this object, sorted;
+                  the first 64.
+                items:
+                  maxLength: 253
+                  type: string
+                maxItems: 64
+                type: array
+                x-kubernetes-list-type: atomic
+              observedGeneration:
+                default: -1
+                description: |-
+                  The `metadata.generation` that this status describes, or -1 if the
+                  operator has not seen the object yet.
+                format: int64
+                minimum: -1
+                type: integer
+            type: object
+        required:
+        - spec
+        title: AgentPackage
+        type: object
+    served: true
+    storage: true
+    subresources:
+      status: {}
+---
+# Source: opamp-operator/templates/crds.yaml
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    helm.sh/resource-policy: keep
+    kustomize.toolkit.fluxcd.io/prune: disabled
+  labels:
+    app.kubernetes.io/instance: opamp-operator
+    app.kubernetes.io/name: opamp-operator
+    app.kubernetes.io/version: 0.1.0
   name: agents.opamp.dev
 spec:
   group: opamp.dev
@@ -1492,8 +1993,8 @@ spec:
                 type: object
               conditions:
                 description: |-
-                  `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`
-                  and `CertificateIssued`.
+                  `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`,
+                  `PackagesInstalled` and `CertificateIssued`.
                 items:
                   properties:
                     lastTransitionTime:
@@ -1823,6 +2324,55 @@ spec:
                 format: int64
                 minimum: -1
                 type: integer
+              packages:
+                description: 'The packages that the agent reports: the first 16, offered
+                  ones first.'
+                items:
+                  description: What an agent reports about one package.
+                  properties:
+                    downloadBytesPerSecond:
+                      description: The rate of the download, while the agent is downloading.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    downloadPercent:
+                      description: How much of the file the agent has downloaded,
+                        while it is downloading.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    error:
+                      description: The last error, shortened. The condition `PackagesInstalled`
+                        has more.
+                      maxLength: 1024
+                      type: string
+                    installedVersion:
+                      description: The version that the agent has. Absent if it has
+                        none.
+                      maxLength: 253
+                      type: string
+                    name:
+                      description: The name of the package.
+                      maxLength: 253
+                      type: string
+                    offeredVersion:
+                      description: The version that the agent was offered. Absent
+                        for a local package.
+                      maxLength: 253
+                      type: string
+                    status:
+                      description: |-
+                        `InstallPending`, `Downloading`, `Installing`, `Installed` or
+                        `InstallFailed`.
+                      maxLength: 32
+                      type: string
+                  required:
+                  - name
+                  - status
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-type: atomic
               remoteConfig:
                 description: The configuration that the agent was offered, and its
                   result.
@@ -2378,7 +2928,7 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: The observed state of the settings. Only the operator writes
+            description: The observed state of the object. Only the operator writes
               it.
             properties:
               conditions:
@@ -2433,7 +2983,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               fleets:
-                description: The names of the fleets that use these settings, sorted;
+                description: The names of the fleets that use this object, sorted;
                   the first 64.
                 items:
                   maxLength: 253
@@ -2951,7 +3501,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-view: "true"
 rules:
 - apiGroups: [opamp.dev]
-  resources: [agentfleets, agents, connectionsettings, remoteconfigs]
+  resources: [agentfleets, agentpackages, agents, connectionsettings, remoteconfigs]
   verbs: [get, list, watch]
 ---
 # Source: opamp-operator/templates/rbac-users.yaml
@@ -2966,7 +3516,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-edit: "true"
 rules:
 - apiGroups: [opamp.dev]
-  resources: [agentfleets, agents, connectionsettings, remoteconfigs]
+  resources: [agentfleets, agentpackages, agents, connectionsettings, remoteconfigs]
   verbs: [get, list, watch, create, update, patch, delete, deletecollection]
 ---
 # Source: opamp-operator/templates/rbac-users.yaml
@@ -3033,10 +3583,10 @@ rules:
   resources: [agentfleets]
   verbs: [get, list, watch]
 - apiGroups: [opamp.dev]
-  resources: [remoteconfigs, connectionsettings]
+  resources: [remoteconfigs, connectionsettings, agentpackages]
   verbs: [list, watch]
 - apiGroups: [opamp.dev]
-  resources: [agentfleets/status, remoteconfigs/status, connectionsettings/status]
+  resources: [agentfleets/status, remoteconfigs/status, connectionsettings/status, agentpackages/status]
   verbs: [patch]
 # The operator creates an Agent at the first report, labels it, and deletes it later.
 - apiGroups: [opamp.dev]
@@ -3086,10 +3636,10 @@ rules:
   resources: [agentfleets]
   verbs: [get, list, watch]
 - apiGroups: [opamp.dev]
-  resources: [remoteconfigs, connectionsettings]
+  resources: [remoteconfigs, connectionsettings, agentpackages]
   verbs: [list, watch]
 - apiGroups: [opamp.dev]
-  resources: [agentfleets/status, remoteconfigs/status, connectionsettings/status]
+  resources: [agentfleets/status, remoteconfigs/status, connectionsettings/status, agentpackages/status]
   verbs: [patch]
 # The operator creates an Agent at the first report, labels it, and deletes it later.
 - apiGroups: [opamp.dev]

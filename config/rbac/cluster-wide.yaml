@@ -31,10 +31,10 @@ rules:
   resources: [agentfleets]
   verbs: [get, list, watch]
 - apiGroups: [opamp.dev]
-  resources: [remoteconfigs, connectionsettings]
+  resources: [remoteconfigs, connectionsettings, agentpackages]
   verbs: [list, watch]
 - apiGroups: [opamp.dev]
-  resources: [agentfleets/status, remoteconfigs/status, connectionsettings/status]
+  resources: [agentfleets/status, remoteconfigs/status, connectionsettings/status, agentpackages/status]
   verbs: [patch]
 # The operator creates an Agent at the first report, labels it, and deletes it later.
 - apiGroups: [opamp.dev]

@@ -13,6 +13,7 @@ use crate::{
         agent::{AgentTransport, CertificateStatus, NotStored},
         identity::Identity,
         pod::PodReference,
+        reasons::AgentReason,
     },
 };
 
@@ -30,6 +31,8 @@ pub struct AgentView {
     pub record: AgentRecord,
     /// The fleet that selects the agent, and what the fleet offers.
     pub assignment: AssignmentView,
+    /// What the agent needs before it gets the configuration.
+    pub prerequisites: PrerequisitesView,
     /// Whether the agent is admitted.
     pub acceptance: Acceptance,
     /// The client certificate of the agent's connection, if this operator issued it to the agent.
@@ -129,6 +132,27 @@ impl RevisionView {
     pub fn is_shown_by(&self, epoch: i64) -> bool {
         (self.attempt..=self.epoch).contains(&epoch)
     }
+}
+
+/// The state of what a configuration depends on, as reasons and messages of conditions.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct PrerequisitesView {
+    /// Why the operator withholds the configuration.
+    pub config: Option<(AgentReason, String)>,
+    /// The state of the packages.
+    pub packages: PackagesView,
+}
+
+/// The state of the packages that a fleet offers to an agent.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub enum PackagesView {
+    /// The fleet offers none.
+    #[default]
+    Nothing,
+    /// Not known to this process yet. The status keeps its previous value.
+    Undetermined,
+    /// The reason and the message of `PackagesInstalled`.
+    Known(AgentReason, String),
 }
 
 /// The connection settings that a fleet offers to an agent.
@@ -285,6 +309,7 @@ pub(super) mod tests {
         AgentView {
             uid: InstanceUid::from_name("01900000-0000-7000-8000-000000000001").expect("a uid"),
             acceptance: Acceptance::Admitted,
+            prerequisites: PrerequisitesView::default(),
             certificate: None,
             connection_settings: ConnectionSettingsView::Nothing,
             assumed_connection_settings: None,

@@ -10,7 +10,8 @@ use opamp::{
 };
 
 use super::agent_view::{
-    AgentView, AssignmentView, FleetOfferView, FleetView, IssuedCertificateView, LivenessView, UnmatchedCause,
+    AgentView, AssignmentView, FleetOfferView, FleetView, IssuedCertificateView, LivenessView, PackagesView,
+    UnmatchedCause,
 };
 use crate::{
     agent_status::{
@@ -38,6 +39,11 @@ pub(super) fn desired_conditions(
         Some(matched(&view.assignment)),
         Some(connected(view.connection.liveness)),
         certificate_issued(view),
+        match &view.prerequisites.packages {
+            PackagesView::Nothing => None,
+            PackagesView::Undetermined => known_reason(previous, ConditionType::PackagesInstalled),
+            PackagesView::Known(reason, message) => Some((*reason, message.clone())),
+        },
         Some(config_applied(view, record)),
         Some(healthy(record, previous)),
     ];
@@ -140,12 +146,17 @@ fn config_applied(view: &AgentView, record: &AgentRecord) -> (AgentReason, Strin
         }
         FleetOfferView::TemplateFailed { message, .. } => (AgentReason::TemplateFailed, message.clone()),
         FleetOfferView::Offer { remote_config: None, .. } => (AgentReason::NothingToApply, String::new()),
-        FleetOfferView::Offer { remote_config: Some(offered), .. } => offer_result(record, offered.as_bytes()),
+        FleetOfferView::Offer { remote_config: Some(offered), .. } => {
+            let result = offer_result(record, offered.as_bytes());
+            // The agent may have got the configuration before the operator began to withhold it.
+            let is_unanswered = matches!(result.0, AgentReason::Pending | AgentReason::ReportUnsupported);
+            view.prerequisites.config.clone().filter(|_| is_unanswered).unwrap_or(result)
+        }
     }
 }
 
 /// Returns the result of the offered configuration. Ignores reports about any other configuration.
-pub(super) fn offer_result(record: &AgentRecord, offered: &[u8]) -> (AgentReason, String) {
+pub(crate) fn offer_result(record: &AgentRecord, offered: &[u8]) -> (AgentReason, String) {
     let report = record.offers[OfferKind::RemoteConfig].report.as_deref().filter(|report| report.hash == offered);
     let failed = record.offers[OfferKind::RemoteConfig].failed.as_deref().filter(|failed| failed.hash == offered);
     match report.map(|report| (report.state, &report.error)) {

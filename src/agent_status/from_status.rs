@@ -39,6 +39,8 @@ fn offer_status(kind: OfferKind, status: &AgentStatus) -> OfferStatus {
     let (report, failed) = match kind {
         OfferKind::RemoteConfig => (remote_config(status), status.remote_config.as_ref().map(|it| &it.failed)),
         OfferKind::ConnectionSettings => (None, status.connection_settings.as_ref().map(|it| &it.failed)),
+        // The operator offers packages only after the agent has reported them to this process.
+        OfferKind::Packages => (None, None),
     };
     let failed = failed.and_then(|failed| failed_offer(failed.as_ref()?, status));
     OfferStatus { report: report.map(Box::new), failed: failed.map(Box::new) }
@@ -61,7 +63,7 @@ fn failed_offer(failed: &FailedConfigStatus, status: &AgentStatus) -> Option<Fai
 fn available_components(status: &AgentStatus) -> Option<ComponentsSummary> {
     let reported = status.available_components.as_ref()?;
     let count = reported.count.and_then(|count| usize::try_from(count).ok());
-    Some(ComponentsSummary { hash: bytes(&reported.hash)?, count })
+    Some(ComponentsSummary { hash: bytes(&reported.hash)?, count, names: None })
 }
 
 fn bytes(hex: &str) -> Option<Vec<u8>> {

@@ -21,8 +21,8 @@ pub fn difference(acknowledged: &Value, wanted: &Value) -> Option<Value> {
 }
 
 /// The fields of an Agent's status that contain texts, sizes and hashes from the agent's reports.
-const TEXTS: [&str; 6] =
-    ["attributes", "availableComponents", "customCapabilities", "effectiveConfig", "error", "health"];
+const TEXTS: [&str; 7] =
+    ["attributes", "availableComponents", "customCapabilities", "effectiveConfig", "error", "health", "packages"];
 
 /// Returns whether a patch between two statuses of an Agent changes only texts, sizes and hashes from the agent's
 /// reports. Returns `false` if the type, status or reason of a condition changes.

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use super::agent_connection::{AgentTransport, ConnectionStatus};
-use super::{agent_fleet::unobserved_generation, condition, rollout::AssignedRevision};
+use super::{agent_fleet::unobserved_generation, agent_package::ReportedPackage, condition, rollout::AssignedRevision};
 
 /// The finalizer that keeps a revoked Agent until the published revocation list contains its certificates.
 pub const REVOCATION_FINALIZER: &str = "opamp.dev/revocation";
@@ -170,6 +170,11 @@ pub struct AgentStatus {
     /// `spec.effectiveConfig` determines how much of it is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effective_config: Option<EffectiveConfigStatus>,
+    /// The packages that the agent reports: the first 16, offered ones first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub packages: Vec<ReportedPackage>,
     /// The connection settings that the agent was offered, and their result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connection_settings: Option<AgentConnectionSettings>,
@@ -188,8 +193,8 @@ pub struct AgentStatus {
     /// The last request in `spec.reoffer` that was granted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reoffer: Option<Reoffer>,
-    /// `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`
-    /// and `CertificateIssued`.
+    /// `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`,
+    /// `PackagesInstalled` and `CertificateIssued`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "condition::list_schema")]
     pub conditions: Vec<Condition>,

@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    agent_package::{PackageCounts, PackageReference},
     condition, duration,
     enrollment::Enrollment,
     rollout::{RolloutPhase, RolloutStatus, RolloutStrategy},
@@ -94,6 +95,15 @@ pub struct AgentFleetSpec {
     #[schemars(length(max = 64))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["name".into()]))]
     pub remote_configs: Vec<RemoteConfigEntry>,
+    /// The AgentPackages of this namespace that the members install, at most
+    /// 16. Members delete the packages that the list does not contain; if it is
+    /// empty, they keep all. With two equal package names or two TopLevel
+    /// packages, the fleet is `Stalled, PackageClash`. A member gets new files
+    /// after it has installed its packages. A rollback reverses this order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["name".into()]))]
+    pub packages: Vec<PackageReference>,
     /// The ConnectionSettings of this namespace that the members get: the
     /// endpoint, credentials and TLS settings of their connection. If they do
     /// not exist, the fleet is `Reconciling, ConnectionSettingsNotFound`. If
@@ -319,7 +329,7 @@ pub struct AgentCounts {
     #[schemars(range(min = 0))]
     pub unhealthy: Option<i64>,
     /// Connected members that have applied the configuration of their revision,
-    /// or for which it contains none.
+    /// or for which it contains none, and that have installed its packages.
     #[schemars(range(min = 0))]
     pub up_to_date: i64,
     /// Connected members that refuse what their revision offers, or for which a
@@ -334,6 +344,10 @@ pub struct AgentCounts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0))]
     pub pending_approval: Option<i64>,
+    /// The members by the state of their packages. Absent if the revisions of
+    /// the members have no packages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packages: Option<PackageCounts>,
 }
 
 /// A member that failed.

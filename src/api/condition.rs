@@ -52,6 +52,8 @@ pub enum ConditionType {
     Healthy,
     /// The agent runs the configuration that its fleet offers.
     ConfigApplied,
+    /// The agent has the packages that its fleet offers. Present only if the fleet offers any.
+    PackagesInstalled,
     /// The agent has the certificate that its connection settings request. Present only if they request one.
     CertificateIssued,
 }
@@ -69,6 +71,7 @@ impl ConditionType {
             Self::Connected => "Connected",
             Self::Healthy => "Healthy",
             Self::ConfigApplied => "ConfigApplied",
+            Self::PackagesInstalled => "PackagesInstalled",
             Self::CertificateIssued => "CertificateIssued",
         }
     }

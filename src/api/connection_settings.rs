@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    agent_fleet::unobserved_generation, condition, duration, enrollment::SecretReference, remote_config::KeyReference,
-};
+use super::{duration, enrollment::SecretReference, input_status::InputStatus, remote_config::KeyReference};
 
 /// Where and how agents connect.
 #[expect(clippy::duplicated_attributes, reason = "two columns may have one type")]
@@ -20,7 +17,7 @@ use super::{
     kind = "ConnectionSettings",
     plural = "connectionsettings",
     namespaced,
-    status = "ConnectionSettingsStatus",
+    status = "InputStatus",
     shortname = "conn",
     category = "opamp",
     doc = "Where and how agents connect.\n\nConnectionSettings have no effect until an AgentFleet names them in\n`spec.connectionSettings`. They are part of the fleet's revision, but the\nvalues in Secrets and ConfigMaps that they refer to are not: a changed value\nis offered at once and never rolled back. An agent that cannot use the\noffered settings keeps its old connection and reports the error.",
@@ -285,26 +282,4 @@ pub struct ProxySettings {
     #[schemars(length(max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub connect_headers: Vec<SettingsHeader>,
-}
-
-/// The observed state of the settings. Only the operator writes it.
-#[derive(Clone, Debug, Default, Deserialize, KubeSchema, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-#[schemars(extend("default" = {"observedGeneration": -1}))]
-pub struct ConnectionSettingsStatus {
-    /// The `metadata.generation` that this status describes, or -1 if the
-    /// operator has not seen the object yet.
-    #[serde(default = "unobserved_generation")]
-    #[schemars(range(min = -1))]
-    pub observed_generation: i64,
-    /// The names of the fleets that use these settings, sorted; the first 64.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 64), inner(length(max = 253)))]
-    #[x_kube(merge_strategy = ListMerge::Atomic)]
-    pub fleets: Vec<String>,
-    /// `Ready` is always present; `Reconciling` and `Stalled` only while they
-    /// are True.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(schema_with = "condition::list_schema")]
-    pub conditions: Vec<Condition>,
 }

@@ -15,13 +15,14 @@ use kube::CustomResourceExt;
 use serde_json::{Number, Value};
 
 use super::{
-    agent::Agent, agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig,
+    agent::Agent, agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings,
+    remote_config::RemoteConfig,
 };
 
 /// Returns the definitions of all kinds. Those that users write come first.
 #[must_use]
 pub fn all() -> Vec<CustomResourceDefinition> {
-    [AgentFleet::crd(), RemoteConfig::crd(), ConnectionSettings::crd(), Agent::crd()]
+    [AgentFleet::crd(), RemoteConfig::crd(), ConnectionSettings::crd(), AgentPackage::crd(), Agent::crd()]
         .map(without_harmful_additions)
         .into()
 }

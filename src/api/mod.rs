@@ -6,12 +6,14 @@
 pub mod agent;
 mod agent_connection;
 pub mod agent_fleet;
+pub mod agent_package;
 pub mod condition;
 pub mod connection_settings;
 pub mod crds;
 pub mod duration;
 pub mod enrollment;
 pub mod identity;
+pub mod input_status;
 pub mod pod;
 pub mod reasons;
 pub mod remote_config;

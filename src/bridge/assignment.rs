@@ -14,7 +14,7 @@ use crate::{
         queue::Urgency,
     },
     fleets::{
-        Assignment, AssignmentInput, AssignmentOutcome, FleetEntry, FleetSnapshot, UnmatchedReason,
+        Assignment, AssignmentInput, AssignmentOutcome, FleetEntry, FleetSnapshot, LoadedRevision, UnmatchedReason,
         offers::connection_settings::MemberConnectionSettings,
     },
     revisions::{connection_settings::RevisionCertificate, revision::RevisionHash},
@@ -196,6 +196,15 @@ impl AgentAssignment {
             }
             Some(Assignment::Matched(..) | Assignment::Unmatched(_)) | None => Offer::default(),
         }
+    }
+
+    /// Returns the revision that contains the agent's offer.
+    pub fn offered_revision(&self) -> Option<&LoadedRevision> {
+        let Assignment::Matched(fleet, AssignmentOutcome::Offered { revision, .. }) = self.assignment.as_deref()?
+        else {
+            return None;
+        };
+        fleet.revisions().find(|loaded| loaded.hash() == *revision).map(AsRef::as_ref)
     }
 
     /// Returns the connection settings of the agent's fleet. They are independent of the configuration in the offer.

@@ -5,10 +5,11 @@ use std::{sync::Arc, time::Duration};
 use http::Uri;
 use opamp::time::Now;
 use opamp_server::ServerCertificate;
+use parking_lot::Mutex;
 
 use super::connection_settings::offer::SharedOffers;
 use crate::{
-    agent_status::agent_summary::AgentSummary,
+    agent_status::agent_summary::{AgentSummary, Interner},
     authentication::principal::Principal,
     certificates::{
         certificate_cache::certificate_to_offer,
@@ -43,6 +44,8 @@ pub struct AgentInputs<'a> {
     pub settings: &'a BridgeSettings,
     pub listener: &'a ServerCertificate,
     pub shared_offers: &'a SharedOffers,
+    /// The names of available components, stored once for all agents that report the same.
+    pub component_names: &'a Mutex<Interner>,
     pub fleets: Arc<FleetSnapshot>,
     pub trust: Arc<TrustSnapshot>,
     /// The agent's objects in all namespaces.

@@ -29,6 +29,7 @@ mod inputs;
 mod metrics;
 mod pending_approvals;
 mod perform;
+mod prerequisites;
 mod receive;
 mod registry;
 mod status_callbacks;
@@ -51,7 +52,7 @@ use self::{
     submission_queue::SubmissionQueue,
 };
 use crate::{
-    agent_status::{agent_cache::AgentCache, writer::StatusWriter},
+    agent_status::{agent_cache::AgentCache, agent_summary::Interner, writer::StatusWriter},
     authentication::audit::AccessAuditLog,
     certificates::{audit::CertificateAuditLog, certificate_cache::CertificateCache, trust_store::TrustStore},
     effective_configs::Store,
@@ -104,6 +105,7 @@ pub struct Bridge {
     /// Writes the audit lines for certificate requests that this replica refuses.
     certificate_log: CertificateAuditLog,
     shared_offers: SharedOffers,
+    component_names: Mutex<Interner>,
     /// One permit for each certificate request that waits for a user's approval.
     stored_request_slots: Arc<Semaphore>,
     pending_approvals: Mutex<PendingApprovals>,
@@ -126,6 +128,7 @@ impl Bridge {
             submission_queue: SubmissionQueue::default(),
             certificate_log: CertificateAuditLog::default(),
             shared_offers: SharedOffers::default(),
+            component_names: Mutex::default(),
             stored_request_slots: Arc::new(Semaphore::new(MAX_STORED_REQUESTS)),
             pending_approvals: Mutex::new(PendingApprovals::new(settings.max_pending)),
             write_warning_limiter: LogLimiter::new(WRITE_WARNING_INTERVAL, MAX_KINDS),

@@ -66,6 +66,7 @@ impl Bridge {
             settings: &self.settings,
             listener: &self.parts.listener,
             shared_offers: &self.shared_offers,
+            component_names: &self.component_names,
             fleets: self.parts.fleet_cache.load(),
             trust: self.parts.trust.snapshot(),
             objects: self.parts.agent_cache.get(&uid),

@@ -21,11 +21,14 @@ use super::{
 };
 use crate::{
     agent_status::agent_cache::AgentCache,
-    api::{agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig},
+    api::{
+        agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings,
+        remote_config::RemoteConfig,
+    },
     effective_configs,
     fleets::{FleetCache, Policy},
     kubernetes::{ApiRequests, ObjectKey, Scope, WatchClient, events::Publisher},
-    revisions::{compile::CompilationResult, validation::credentials::CredentialFaults},
+    revisions::{compile::CompilationResult, packages::PackageFault, validation::credentials::CredentialFaults},
 };
 
 /// What the controllers need from the rest of the process.
@@ -68,6 +71,7 @@ pub struct LeaderContext {
     pub fleets: ReconciledObjects<AgentFleet, CompilationResult>,
     pub remote_configs: ReconciledObjects<RemoteConfig, InspectionSummary>,
     pub connection_settings: ReconciledObjects<ConnectionSettings, CredentialFaults>,
+    pub packages: ReconciledObjects<AgentPackage, Option<PackageFault>>,
     pub sources: Arc<Sources>,
     /// The members of each fleet, at most one second old.
     pub members: ArcSwap<FleetMembers>,
@@ -86,6 +90,7 @@ impl LeaderContext {
             fleets: ReconciledObjects::watch(watches, &replica.metrics).await,
             remote_configs: ReconciledObjects::watch(watches, &replica.metrics).await,
             connection_settings: ReconciledObjects::watch(watches, &replica.metrics).await,
+            packages: ReconciledObjects::watch(watches, &replica.metrics).await,
             sources: Arc::new(Sources::watch(watches, replica.client.clone(), replica.requests.clone()).await),
             members: ArcSwap::from_pointee(group_by_fleet(replica.agents.all())),
             comparisons: Mutex::default(),

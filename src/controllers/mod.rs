@@ -3,6 +3,7 @@
 //! [`agent_fleet`], [`remote_config`] and [`connection_settings`] each run a `kube::runtime::Controller`. In each
 //! folder, `reconcile` observes the state, calls the pure functions in `plan`, and writes the result. They share the
 //! [`inputs`], and [`runtime`] decides when they run. [`agent_cleanup`] has the same two parts, but runs in rounds.
+//! [`agent_package`] works like [`connection_settings`], and shares its plan.
 //! [`certificate_authority`] and [`agent_certificate`] run on a [`keyed_controller`].
 //!
 //! Every change of an existing object includes the `resourceVersion` that the plan was based on. So the controllers can
@@ -11,6 +12,7 @@
 mod agent_certificate;
 mod agent_cleanup;
 mod agent_fleet;
+mod agent_package;
 mod apply;
 mod certificate_authority;
 pub mod certificate_context;
@@ -103,6 +105,7 @@ async fn run_controllers(context: Arc<LeaderContext>, watches: InputWatches) {
         agent_fleet::run(&context),
         remote_config::run(&context),
         connection_settings::run(&context),
+        agent_package::run(&context),
         agent_cleanup::run(&context),
     );
 }

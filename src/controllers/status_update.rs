@@ -1,14 +1,16 @@
 //! Plans changes to the status of objects that users create.
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
     agent_status::merge_patch::serialized_difference,
     api::{
-        condition::{ConditionStatus, ConditionType, DesiredCondition, find},
-        reasons::{FleetReason, ReadinessReason},
+        condition::{ConditionStatus, ConditionType, DesiredCondition, find, merge},
+        input_status::InputStatus,
+        reasons::{FleetReason, ReadinessReason, readiness_conditions},
     },
     kubernetes::events::{Severity, Transition},
 };
@@ -30,6 +32,29 @@ impl StatusUpdate {
     pub fn between<S: Serialize>(previous: &S, next: &S, events: impl IntoIterator<Item = Transition>) -> Option<Self> {
         Some(Self { patch: serialized_difference(previous, next)?, events: events.into_iter().collect() })
     }
+}
+
+/// Plans the status and events of an object that these fleets name. `reasons` are ordered by importance.
+pub fn plan_input_status<R: ReadinessReason>(
+    metadata: &ObjectMeta,
+    previous: Option<&InputStatus>,
+    reasons: &[(R, String)],
+    fleets: &[String],
+    now: Timestamp,
+) -> Option<StatusUpdate> {
+    if metadata.deletion_timestamp.is_some() {
+        return None;
+    }
+    let previous = previous.cloned().unwrap_or_default();
+    let observed_generation = metadata.generation.unwrap_or_default();
+    let conditions = readiness_conditions(reasons);
+    let event = transition(&previous.conditions, &conditions);
+    let status = InputStatus {
+        observed_generation,
+        fleets: fleets.iter().take(MAX_LISTED_FLEETS).cloned().collect(),
+        conditions: merge(&previous.conditions, conditions, Some(observed_generation), now),
+    };
+    StatusUpdate::between(&previous, &status, event)
 }
 
 /// Compares the condition `Ready` in two states of an object. Returns an event if there is a new or different fault, or

@@ -111,6 +111,12 @@ impl FleetSnapshot {
         self.generation
     }
 
+    /// Returns the restrictions for all fleets.
+    #[must_use]
+    pub fn policy(&self) -> &Policy {
+        &self.policy
+    }
+
     /// Returns the fleets in order of precedence.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<FleetEntry>> {
         self.fleets.iter()
@@ -250,6 +256,7 @@ mod tests {
             enrollment: Enrollment { methods: Some(vec![EnrollmentMethod::Anonymous]), ..Enrollment::default() },
             effective_config: EffectiveConfigDetail::Hash,
             offering: Offering::NoRevision,
+            history: Vec::new(),
             credentials: None,
         }
     }

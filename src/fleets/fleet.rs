@@ -116,6 +116,8 @@ pub struct FleetEntry {
     pub effective_config: EffectiveConfigDetail,
     /// The revisions that the fleet offers.
     pub offering: Offering,
+    /// The hash and the creation time of each stored revision.
+    pub history: Vec<(String, Timestamp)>,
     /// The credentials that the connection settings of its revisions refer to. `None` if this replica has not read them
     /// yet.
     pub credentials: Option<Arc<Credentials>>,
@@ -214,6 +216,7 @@ impl FleetEntry {
     /// sets.
     #[must_use]
     pub fn new(fleet: &AgentFleet, offering: Offering) -> Option<Self> {
+        let records = fleet.status.iter().flat_map(|status| &status.revisions);
         Some(Self {
             namespace: fleet.namespace()?,
             name: fleet.name_any(),
@@ -224,6 +227,7 @@ impl FleetEntry {
             enrollment: fleet.spec.enrollment.clone(),
             effective_config: fleet.spec.effective_config,
             offering,
+            history: records.map(|record| (record.hash.clone(), record.created_at.0)).collect(),
             credentials: None,
         })
     }
@@ -319,6 +323,13 @@ impl FleetEntry {
     pub fn attempt_of(&self, revision: &str) -> Option<&RolloutAttempt> {
         let Offering::Revisions(Revisions { update: Some(update), attempt, .. }) = &self.offering else { return None };
         attempt.as_deref().filter(|_| update.hash().short() == revision)
+    }
+
+    /// Returns whether a change between the revisions with these short hashes leads to an older revision.
+    #[must_use]
+    pub fn is_rollback(&self, from: &str, to: &str) -> bool {
+        let created = |short: &str| self.history.iter().find(|(hash, _)| hash.starts_with(short)).map(|(_, at)| at);
+        created(from).zip(created(to)).is_some_and(|(from, to)| to < from)
     }
 
     /// Returns whether the fleet selects an agent with these attributes.

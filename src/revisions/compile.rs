@@ -8,6 +8,7 @@ use std::{
 
 use super::{
     connection_settings::{RevisionConnectionSettings, SourceReference, to_revision_settings},
+    packages::{RevisionPackage, compile_packages, package_references},
     references::ResolvedReferences,
     revision::{MAX_ENTRIES, Revision, RevisionEntry, SecretContent},
     revision_secret::PackedRevision,
@@ -18,8 +19,8 @@ use super::{
     },
 };
 use crate::api::{
-    agent_fleet::AgentFleetSpec, connection_settings::ConnectionSettings, reasons::FleetReason,
-    remote_config::RemoteConfig,
+    agent_fleet::AgentFleetSpec, agent_package::AgentPackage, connection_settings::ConnectionSettings,
+    reasons::FleetReason, remote_config::RemoteConfig,
 };
 
 /// A kind of object that fleets name, and that becomes a part of their revisions.
@@ -50,6 +51,16 @@ impl FleetInput for ConnectionSettings {
     }
 }
 
+impl FleetInput for AgentPackage {
+    fn named_by(fleet: &AgentFleetSpec) -> Vec<&String> {
+        fleet.packages.iter().map(|reference| &reference.name).collect()
+    }
+
+    fn references(&self) -> BTreeSet<SourceReference> {
+        package_references(&self.spec)
+    }
+}
+
 /// The objects in the namespace of a fleet, by name. Those that the fleet does not name are ignored.
 #[derive(Debug, Default)]
 pub struct NamedInputs {
@@ -57,6 +68,8 @@ pub struct NamedInputs {
     pub remote_configs: BTreeMap<String, Arc<RemoteConfig>>,
     /// The ConnectionSettings.
     pub connection_settings: BTreeMap<String, Arc<ConnectionSettings>>,
+    /// The AgentPackages.
+    pub packages: BTreeMap<String, Arc<AgentPackage>>,
 }
 
 /// A valid revision.
@@ -67,6 +80,8 @@ pub struct Compiled {
     /// The connection settings of the revision. The credentials that they reference must be stored before the revision
     /// is offered.
     pub settings: Option<RevisionConnectionSettings>,
+    /// The packages of the revision. The same applies to their credentials.
+    pub packages: Vec<RevisionPackage>,
     /// Possible mistakes in the inputs.
     pub warnings: Vec<Warning>,
 }
@@ -87,16 +102,18 @@ pub fn compile(
     let mut faults = Vec::new();
     let (entries, warnings) = compile_files(fleet, named, references, &mut faults);
     let opamp = compile_settings(fleet, named).map_err(|fault| faults.push(fault)).unwrap_or_default();
+    let packages = compile_packages(&fleet.packages, &named.packages, references);
+    let packages = packages.map_err(|fault| faults.push(fault)).unwrap_or_default();
     if !faults.is_empty() {
         faults.sort_by_key(|(reason, _)| *reason == FleetReason::RemoteConfigNotReady);
         return Err(faults);
     }
-    let revision = Revision { entries, opamp, ..Revision::default() };
+    let revision = Revision { entries, opamp, packages, ..Revision::default() };
     if let Some(fault) = check_secrets_need_tls(&revision, secrets) {
         return Err(vec![fault]);
     }
     let packed = revision.pack().map_err(|error| vec![(FleetReason::TooLarge, error.to_string())])?;
-    Ok(Compiled { revision: packed, settings: revision.opamp, warnings })
+    Ok(Compiled { revision: packed, settings: revision.opamp, packages: revision.packages, warnings })
 }
 
 fn compile_files(
@@ -159,7 +176,9 @@ fn check_secrets_need_tls(revision: &Revision, secrets: SecretContent) -> Option
         let settings = revision.opamp.as_ref()?;
         Some(format!("ConnectionSettings {}, {}", settings.name, settings.secret_reference()?))
     };
-    let message = format!("{} comes from a Secret, but agents connect without TLS", file.or_else(credential)?);
+    let header = |it: &RevisionPackage| Some(format!("AgentPackage {}, {}", it.name, it.references().next()?));
+    let source = file.or_else(credential).or_else(|| revision.packages.iter().find_map(header))?;
+    let message = format!("{source} comes from a Secret, but agents connect without TLS");
     Some((FleetReason::SecretsNeedTls, message))
 }
 
@@ -202,7 +221,11 @@ mod tests {
             let mut fleet = json!({"selector": {}, "connectionSettings": reference});
             fleet["remoteConfigs"] = entries;
             let connection_settings = self.settings.iter().map(|it| ("edge".into(), Arc::new(it.clone()))).collect();
-            let named = NamedInputs { remote_configs: self.remote_configs.clone(), connection_settings };
+            let named = NamedInputs {
+                remote_configs: self.remote_configs.clone(),
+                connection_settings,
+                ..NamedInputs::default()
+            };
             compile(&serde_json::from_value(fleet).unwrap(), &named, &self.bodies, self.secrets)
         }
     }

@@ -110,6 +110,16 @@ pub struct RevisionHeader {
     pub value: HeaderValue,
 }
 
+impl RevisionHeader {
+    /// Returns the credential that the header refers to.
+    pub(super) fn credential_use(&self) -> Option<CredentialUse<'_>> {
+        match &self.value {
+            HeaderValue::Literal(_) => None,
+            HeaderValue::Reference(reference) => Some(CredentialUse::Header(&self.name, reference)),
+        }
+    }
+}
+
 /// The source of a header value.
 #[derive(Clone, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -212,10 +222,7 @@ impl RevisionConnectionSettings {
     /// Returns all parts of the settings that refer to credentials.
     pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
         let connect_headers = self.proxy.iter().flat_map(|proxy| &proxy.connect_headers);
-        let headers = self.headers.iter().chain(connect_headers).filter_map(|header| match &header.value {
-            HeaderValue::Literal(_) => None,
-            HeaderValue::Reference(reference) => Some(CredentialUse::Header(&header.name, reference)),
-        });
+        let headers = self.headers.iter().chain(connect_headers).filter_map(RevisionHeader::credential_use);
         let certificate = match &self.certificate {
             RevisionCertificate::None | RevisionCertificate::Issued => None,
             RevisionCertificate::Secret(name) => Some(CredentialUse::Certificate(name)),
@@ -253,7 +260,7 @@ pub fn to_revision_settings(name: &str, spec: &OpampConnection) -> Result<Revisi
     })
 }
 
-fn headers(headers: &[SettingsHeader]) -> Result<Vec<RevisionHeader>, String> {
+pub(super) fn headers(headers: &[SettingsHeader]) -> Result<Vec<RevisionHeader>, String> {
     let header = |SettingsHeader { name, value, value_from }: &SettingsHeader| {
         let value = match (value, value_from) {
             (_, Some(source)) => {

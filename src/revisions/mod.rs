@@ -7,9 +7,11 @@
 //!
 //! The leader stores a [`Revision`](revision::Revision) in a Secret ([`revision_secret`]), which every replica reads.
 
+mod base64_text;
 pub mod compile;
 pub mod connection_settings;
 pub mod credentials;
+pub mod packages;
 pub mod references;
 pub mod revision;
 pub mod revision_secret;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{connection_settings::RevisionConnectionSettings, yaml::Quoting};
+use super::{base64_text, connection_settings::RevisionConnectionSettings, packages::RevisionPackage, yaml::Quoting};
 use crate::api::{
     remote_config::{ConfigFormat, TemplateMode},
     selector::AttributeSelector,
@@ -56,6 +56,9 @@ pub struct Revision {
     /// that revisions without settings keep their hashes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub opamp: Option<RevisionConnectionSettings>,
+    /// The packages. Omitted if empty, so that revisions without packages keep their hashes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub packages: Vec<RevisionPackage>,
 }
 
 /// The files of one `RemoteConfig`, and the agents that receive them.
@@ -217,21 +220,6 @@ impl Revision {
     #[must_use]
     pub fn size(&self) -> usize {
         self.entries.iter().flat_map(|entry| &entry.files).map(|file| file.body.len()).sum()
-    }
-}
-
-mod base64_text {
-    use base64::{Engine, engine::general_purpose::STANDARD};
-    use bytes::Bytes;
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-
-    pub fn serialize<S: Serializer>(body: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&STANDARD.encode(body))
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
-        let text = std::borrow::Cow::<'de, str>::deserialize(deserializer)?;
-        STANDARD.decode(text.as_bytes()).map(Bytes::from).map_err(|_| D::Error::custom("not base64"))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::harness::{
     Condition, Kind, Scenario, Supervisor, fleet, remote_config, resources::text, supervisor::Report, wait_for,
@@ -27,6 +27,17 @@ async fn collector_set_up_as_in_the_readme_applies_the_sample_configuration() {
     agent_shows(&scenario, &report).await;
     scenario.fleet_counts("edge", &[("matched", 1), ("upToDate", 1)], SOON).await;
     scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+
+    let agent = &scenario.list(Kind::Agent).await[0];
+    assert_eq!(agent["status"]["availableComponents"]["count"], 5 + 9, "sections and components of collector/main.go");
+    scenario.patch(Kind::Fleet, "edge", json!({"spec": {"rollout": {"failurePolicy": "Pause"}}})).await;
+    let files = json!([{"name": "base.yaml", "body": "exporters: {nosuch: {}}"}]);
+    scenario.patch(Kind::RemoteConfig, "base", json!({"spec": {"files": files}})).await;
+    let missing = ("ConfigApplied", "False", "ComponentMissing");
+    let missing = scenario.condition((Kind::Agent, &text(&agent["metadata"]["name"])), missing, SOON).await;
+    assert_eq!(missing.message, "exporter nosuch is not built into this collector (otelcol-contrib 0.149.0)");
+    scenario.condition((Kind::Fleet, "edge"), ("Stalled", "True", "RolloutHalted"), SOON).await;
+    assert_eq!(supervisor.report_after("", SOON).await.hash, report.hash, "the supervisor has received nothing");
 }
 
 /// A unique text.

@@ -20,6 +20,7 @@ mod issuers;
 mod kills;
 mod memory;
 mod outage;
+mod packages;
 mod plugin;
 mod remote_configs;
 mod renewals;

@@ -2,7 +2,8 @@
 
 use kube::api::ApiResource;
 use opamp_operator::api::{
-    agent::Agent, agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig,
+    agent::Agent, agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings,
+    remote_config::RemoteConfig,
 };
 use serde_json::{Value, json};
 
@@ -17,6 +18,8 @@ pub enum Kind {
     Agent,
     /// `ConnectionSettings`.
     ConnectionSettings,
+    /// `AgentPackage`.
+    Package,
 }
 
 impl Kind {
@@ -25,6 +28,7 @@ impl Kind {
         match self {
             Self::Fleet => ApiResource::erase::<AgentFleet>(&()),
             Self::RemoteConfig => ApiResource::erase::<RemoteConfig>(&()),
+            Self::Package => ApiResource::erase::<AgentPackage>(&()),
             Self::Agent => ApiResource::erase::<Agent>(&()),
             Self::ConnectionSettings => ApiResource::erase::<ConnectionSettings>(&()),
         }

@@ -192,6 +192,12 @@ impl Agents {
         self
     }
 
+    /// They download and install packages.
+    pub fn taking_packages(mut self) -> Self {
+        self.arguments.push("-packages".to_owned());
+        self
+    }
+
     /// The same, and asks for a certificate as soon as it is connected.
     pub fn asking_for_certificates(mut self) -> Self {
         self.arguments.push("-csr".to_owned());

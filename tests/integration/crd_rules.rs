@@ -8,6 +8,7 @@ use kube::{
 use opamp_operator::api::{
     agent::Agent,
     agent_fleet::AgentFleet,
+    agent_package::AgentPackage,
     connection_settings::ConnectionSettings,
     remote_config::{MAX_BODIES_SIZE, RemoteConfig},
 };
@@ -59,6 +60,7 @@ async fn api_server_accepts_remote_config_bodies_up_to_the_size_limit() {
 async fn dry_run(client: &Client, object: Value) -> Result<Value, String> {
     let resource = match object["kind"].as_str() {
         Some("AgentFleet") => ApiResource::erase::<AgentFleet>(&()),
+        Some("AgentPackage") => ApiResource::erase::<AgentPackage>(&()),
         Some("ConnectionSettings") => ApiResource::erase::<ConnectionSettings>(&()),
         Some("RemoteConfig") => ApiResource::erase::<RemoteConfig>(&()),
         Some("Agent") => ApiResource::erase::<Agent>(&()),

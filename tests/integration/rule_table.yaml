@@ -373,3 +373,24 @@
   - case: a name that is no UUID
     change: {metadata: {name: my-agent}}
     rule: "metadata.name: the name of an Agent must be its instance_uid, a UUID in lower case; the operator creates Agents when they first report"
+- base:
+    apiVersion: opamp.dev/v1alpha1
+    kind: AgentPackage
+    metadata: {name: otelcol, namespace: default}
+    spec:
+      version: 0.150.0
+      artifacts:
+      - url: &url https://example.com/otelcol.tar.gz
+        sha256: &sha256 abababababababababababababababababababababababababababababababab
+  cases:
+  - case: an addon with the empty name
+    change: {spec: {packageName: "", type: Addon}}
+  - case: a short hash
+    change: {spec: {artifacts: [{url: *url, sha256: abab}]}}
+    rule: "sha256: must be 64 hex digits, as sha256sum prints them"
+  - case: a URL with a password
+    change: {spec: {artifacts: [{url: "https://user:password@example.com/otelcol", sha256: *sha256}]}}
+    rule: "url: must be the http or https URL of a file, without user or fragment"
+  - case: two signatures
+    change: {spec: {artifacts: [{url: *url, sha256: *sha256, signature: AP8=, signatureFrom: {secretKeyRef: {name: a, key: b}}}]}}
+    rule: "an artifact can have only one of signature and signatureFrom"

@@ -4,14 +4,14 @@ use std::{collections::HashSet, sync::Arc};
 
 /// Stores each string once, however many agents share it.
 #[derive(Debug, Default)]
-pub(in crate::agent_status) struct Interner {
+pub(crate) struct Interner {
     texts: HashSet<Arc<str>>,
     /// The number of strings at which the unused ones are removed.
     cleanup_at: usize,
 }
 
 impl Interner {
-    pub(in crate::agent_status) fn intern(&mut self, text: &str) -> Arc<str> {
+    pub(crate) fn intern(&mut self, text: &str) -> Arc<str> {
         if let Some(shared) = self.texts.get(text) {
             return Arc::clone(shared);
         }

@@ -13,7 +13,7 @@ use opamp::{InstanceUid, offers::OfferHash};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub(super) use self::interner::Interner;
+pub(crate) use self::interner::Interner;
 pub use self::{
     attributes::InternedAttributes,
     progress::{FAILURE_LIMIT, OfferProgress},
@@ -74,6 +74,10 @@ pub struct AgentSummary {
     pub healthy: Option<ConditionSummary>,
     /// Whether the agent uses the configuration that its fleet offers.
     pub config_applied: Option<ConditionSummary>,
+    /// The reason of `PackagesInstalled`, if the fleet offers packages.
+    pub packages: Option<AgentReason>,
+    /// Whether the agent accepts packages (capability `AcceptsPackages`).
+    pub accepts_packages: bool,
     /// What the agent has done with the offers of its revision.
     pub progress: OfferProgress,
     /// The agent's attributes, from which the leader computes its offers.
@@ -202,7 +206,7 @@ pub struct RevisionSummary {
     pub fleet_uid: Arc<str>,
     /// The fleet's epoch when it assigned the revision.
     pub epoch: i64,
-    /// When the fleet assigned the revision, or when the agent last restarted with it.
+    /// When the fleet assigned the revision, or when the agent last installed packages or restarted with it.
     pub undisturbed_since: Timestamp,
     /// Whether the agent was unhealthy before it got the revision.
     pub was_unhealthy: bool,
@@ -293,10 +297,11 @@ impl ConnectionSummary {
 }
 
 impl RevisionSummary {
-    fn new(revision: AssignedRevision, interner: &mut Interner) -> Self {
+    fn new(revision: AssignedRevision, conditions: &[Condition], interner: &mut Interner) -> Self {
         let AssignedRevision { hash, fleet_uid, epoch, since, was_unhealthy, restarts, restarted_at } = revision;
         let (hash, fleet_uid) = (interner.intern(&hash), interner.intern(&fleet_uid));
-        let undisturbed_since = restarted_at.or(since).map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+        let installed = find(conditions, ConditionType::PackagesInstalled).map(|it| it.last_transition_time.clone());
+        let undisturbed_since = restarted_at.or(since).max(installed).map_or(Timestamp::UNIX_EPOCH, |time| time.0);
         Self { hash, fleet_uid, epoch, undisturbed_since, was_unhealthy, restarts }
     }
 }
@@ -323,8 +328,10 @@ impl From<CertificateStatus> for CertificateSummary {
 }
 
 /// Returns the summary of an object. `None` if its name is not an instance UID; only a user can create such an object.
-pub(super) fn summarise(agent: ObservedAgent, interner: &mut Interner) -> Option<AgentSummary> {
-    let ObservedAgent { metadata, spec, status } = agent;
+pub(super) fn summarise(
+    ObservedAgent { metadata, spec, status }: ObservedAgent,
+    interner: &mut Interner,
+) -> Option<AgentSummary> {
     let progress = OfferProgress::of(&status);
     let (connection, remote_config) = (status.connection.as_ref(), status.remote_config.unwrap_or_default());
     let has_capability = |name: &str| status.capabilities.iter().any(|capability| capability == name);
@@ -335,6 +342,8 @@ pub(super) fn summarise(agent: ObservedAgent, interner: &mut Interner) -> Option
         connected: condition(ConditionType::Connected),
         healthy: condition(ConditionType::Healthy),
         config_applied: condition(ConditionType::ConfigApplied),
+        packages: packages_reason(&status.conditions),
+        accepts_packages: has_capability("AcceptsPackages"),
         acceptance: acceptance(&status.conditions),
         accepted_since: find(&status.conditions, ConditionType::Accepted).map(|found| found.last_transition_time.0),
         progress,
@@ -359,7 +368,7 @@ pub(super) fn summarise(agent: ObservedAgent, interner: &mut Interner) -> Option
         connection_settings: status.connection_settings.map(|settings| Box::new(settings.into())),
         last_reported: remote_config.last_reported.as_deref().and_then(parse_hex),
         failed: remote_config.failed.and_then(|failed| parse_hex(&failed.hash)),
-        revision: status.revision.map(|revision| RevisionSummary::new(revision, interner)),
+        revision: status.revision.map(|revision| RevisionSummary::new(revision, &status.conditions, interner)),
         effective_config: status.effective_config.and_then(|config| Some(interner.intern(&config.secret_ref?.name))),
         reoffer_requested: spec.reoffer.map(|request| request.requested_at.0),
         reoffer_granted: status.reoffer.map(|request| request.requested_at.0),
@@ -390,6 +399,11 @@ fn acceptance(conditions: &[Condition]) -> Option<Acceptance> {
         "Revoked" => Some(Acceptance::Revoked),
         _ => None,
     }
+}
+
+fn packages_reason(conditions: &[Condition]) -> Option<AgentReason> {
+    let condition = find(conditions, ConditionType::PackagesInstalled)?;
+    AgentReason::ALL.iter().copied().find(|reason| reason.declaration().name == condition.reason)
 }
 
 fn summarise_condition(

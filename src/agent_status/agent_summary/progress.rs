@@ -10,9 +10,23 @@ use crate::api::{agent::AgentStatus, reasons::AgentReason};
 pub const FAILURE_LIMIT: usize = 500;
 
 /// The reasons of conditions that mean that the agent will not run its revision.
-const REFUSALS: &[AgentReason] = &[AgentReason::ConfigFailed, AgentReason::TemplateFailed];
+const REFUSALS: &[AgentReason] = &[
+    AgentReason::InstallFailed,
+    AgentReason::NoArtifact,
+    AgentReason::ConfigFailed,
+    AgentReason::TemplateFailed,
+    AgentReason::ComponentMissing,
+];
 /// The reasons of conditions that mean that the agent does not run its revision yet.
-const UNFINISHED: &[AgentReason] = &[AgentReason::Applying, AgentReason::NoRevision];
+const UNFINISHED: &[AgentReason] = &[
+    AgentReason::Applying,
+    AgentReason::NoRevision,
+    AgentReason::InstallPending,
+    AgentReason::Downloading,
+    AgentReason::Installing,
+    AgentReason::WaitingForConfig,
+    AgentReason::WaitingForPackages,
+];
 
 /// What an agent has done with the offers of its revision.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -80,6 +94,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn agent_without_its_packages_has_not_applied_the_revision() {
+        for reason in AgentReason::ALL.iter().filter(|reason| reason.condition().as_str() == "PackagesInstalled") {
+            let name = reason.declaration().name;
+            let status = json!({"conditions": [{"type": "PackagesInstalled", "status": "", "reason": name,
+                "message": "why", "lastTransitionTime": "2026-11-29T12:00:00Z"}]});
+            let expected = match name {
+                "Installed" | "PackagesUnsupported" => OfferProgress::Applied,
+                "InstallFailed" | "NoArtifact" => OfferProgress::refused(name, "why", None),
+                _ => OfferProgress::Applying,
+            };
+            assert_eq!(OfferProgress::of(&serde_json::from_value(status).unwrap()), expected, "{name}");
+        }
+    }
+
+    #[test]
     fn progress_combines_configuration_and_connection_settings() {
         let at = Timestamp::UNIX_EPOCH;
         let failed = json!({"hash": "aa", "error": "no route", "at": at.to_string()});
@@ -94,6 +123,7 @@ mod tests {
             ),
             ("Pending", json!(null), OfferProgress::Unanswered),
             ("Applying", json!(null), OfferProgress::Applying),
+            ("ComponentMissing", json!(null), OfferProgress::refused("ComponentMissing", "why", None)),
             ("TemplateFailed", json!(null), OfferProgress::refused("TemplateFailed", "why", None)),
             ("Applied", json!({"offered": "aa", "lastReported": "bb"}), OfferProgress::Unanswered),
             ("Applied", json!({"offered": "aa", "lastReported": "bb", "failed": failed}), refused),

@@ -21,6 +21,7 @@ use super::{
     agent_view::{AgentView, EffectiveConfigTextView, EffectiveConfigView, FleetOfferView, LivenessView},
     conditions::desired_conditions,
     from_status,
+    packages::reported_packages,
 };
 use crate::{
     agent_status::encoding,
@@ -78,6 +79,9 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
             .or_else(|| previous.health.clone().filter(|_| reports(Capability::ReportsHealth))),
         remote_config: remote_config(view, &record, previous),
         effective_config: effective_config(view, &record, previous),
+        packages: reported_packages(&record, SHORT_ERROR_LIMIT)
+            .or_else(|| reports(Capability::ReportsPackageStatuses).then(|| previous.packages.clone()))
+            .unwrap_or_default(),
         connection_settings: connection_settings(view, &record, previous),
         certificate: certificate(view, previous, context.now),
         available_components: available_components(&record).or_else(|| {

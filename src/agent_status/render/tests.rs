@@ -76,7 +76,8 @@ fn fully_reported() -> AgentView {
             },
         ),
         effective_config: Some(EffectiveConfigSummary { hash: [7; 32], size: 5_120 }.into()),
-        available_components: Some(ComponentsSummary { hash: vec![9; 32], count: Some(87) }.into()),
+        packages: None,
+        available_components: Some(ComponentsSummary { hash: vec![9; 32], count: Some(87), names: None }.into()),
         custom_capabilities: (0..40).map(|number| format!("io.example.capability-{number}")).collect(),
         ..view.record
     };

@@ -10,8 +10,8 @@ use crate::api::{
     condition::ConditionType,
     crds,
     reasons::{
-        AgentReason, ConnectionSettingsReason, FleetReason, ReadinessReason, ReasonDeclaration, RemoteConfigReason,
-        ResourceReadiness,
+        AgentReason, ConnectionSettingsReason, FleetReason, PackageReason, ReadinessReason, ReasonDeclaration,
+        RemoteConfigReason, ResourceReadiness,
     },
 };
 
@@ -144,6 +144,7 @@ fn conditions(kind: &str) -> String {
         "AgentFleet" => standing_table(FleetReason::ALL),
         "RemoteConfig" => standing_table(RemoteConfigReason::ALL),
         "ConnectionSettings" => standing_table(ConnectionSettingsReason::ALL),
+        "AgentPackage" => standing_table(PackageReason::ALL),
         _ => agent_tables(),
     }
 }

@@ -36,7 +36,7 @@ fn samples_start_with_the_namespace_that_contains_the_others() {
 
 #[test]
 fn samples_match_the_crd_schemas_and_validation_rules() {
-    for kind in ["AgentFleet", "RemoteConfig", "ConnectionSettings"] {
+    for kind in ["AgentFleet", "RemoteConfig", "ConnectionSettings", "AgentPackage"] {
         for sample in of_kind(kind) {
             let name = &sample["metadata"]["name"];
             assert!(Validator::new().validate(&schema_of(kind), &sample, None).is_ok(), "{name}");

@@ -4,7 +4,8 @@ use kube::CustomResourceExt;
 use serde_json::Value;
 
 use crate::api::{
-    agent::Agent, agent_fleet::AgentFleet, connection_settings::ConnectionSettings, crds, remote_config::RemoteConfig,
+    agent::Agent, agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings, crds,
+    remote_config::RemoteConfig,
 };
 
 /// Fields that can never need a third value, with the reason.
@@ -77,7 +78,9 @@ fn every_field_has_a_description_that_fits_the_terminal() {
 #[test]
 fn descriptions_state_the_defaults() {
     let mut faults = Vec::new();
-    for definition in [AgentFleet::crd(), RemoteConfig::crd(), ConnectionSettings::crd(), Agent::crd()] {
+    for definition in
+        [AgentFleet::crd(), RemoteConfig::crd(), ConnectionSettings::crd(), AgentPackage::crd(), Agent::crd()]
+    {
         let schema = serde_json::to_value(&definition.spec.versions[0].schema).unwrap();
         let mut found = Vec::new();
         places("spec", &schema["openAPIV3Schema"]["properties"]["spec"], &mut found);

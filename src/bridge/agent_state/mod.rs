@@ -24,6 +24,7 @@ use super::{
     deadlines::advance_timer,
     effective_config::EffectiveConfigState,
     pending_approvals::ApprovalWait,
+    prerequisites::{AssignedAgent, OfferPrerequisites},
     status_owner::{RemoteSession, StatusOwner, StatusOwnership},
 };
 use crate::{
@@ -53,6 +54,8 @@ pub struct AgentState {
     /// Until when heartbeats take the fast path, because they need only an acknowledgement. Each decision resets it.
     pub fast_path_until: Option<Instant>,
     pub assignment: AgentAssignment,
+    /// `None` unless the fleet has packages, or the configuration is withheld.
+    pub prerequisites: Option<Box<OfferPrerequisites>>,
     /// `None` unless the fleet has connection settings.
     pub connection_settings: Option<Box<AgentSettings>>,
     /// Stays the same while the fleet is unknown, so that the server's capability does not change back and forth.
@@ -111,6 +114,7 @@ impl AgentState {
             effective_config: None,
             fast_path_until: None,
             assignment: AgentAssignment::default(),
+            prerequisites: None,
             connection_settings: None,
             certificate_requests: if had_requests {
                 CertificateRequests::Served
@@ -204,7 +208,26 @@ impl AgentState {
             return Offer { certificate_requests, ..Offer::default() };
         }
         let connection_settings = self.connection_settings.as_ref().and_then(|settings| settings.offer());
-        Offer { connection_settings, certificate_requests, ..self.assignment.offer(self.last_offered_revision()) }
+        let mut offer = self.assignment.offer(self.last_offered_revision());
+        if let Some(prerequisites) = &self.prerequisites {
+            offer.packages.clone_from(&prerequisites.packages);
+            offer.remote_config.take_if(|_| prerequisites.view.config.is_some());
+        }
+        Offer { connection_settings, certificate_requests, ..offer }
+    }
+
+    /// Returns the agent with its revision, if this replica may offer the revision.
+    pub fn assigned(&self) -> Option<AssignedAgent<'_>> {
+        let last_offered = self.last_offered_revision();
+        let is_behind = last_offered.is_some_and(|last_offered| self.assignment.is_behind(last_offered));
+        Some(AssignedAgent {
+            session: &self.session,
+            attributes: self.session.record().description.as_ref()?,
+            object: self.object.as_deref(),
+            fleet: self.admitting_fleet()?,
+            revision: self.assignment.offered_revision().filter(|_| !is_behind)?,
+            config: self.assignment.offer(last_offered).remote_config.map(|config| config.hash),
+        })
     }
 
     /// Returns when to check the agent again, unless something else happens before.

@@ -10,7 +10,7 @@ use crate::{
         agent_summary::Acceptance,
         agent_view::{
             AgentView, AssignmentView, ConnectionSettingsView, ConnectionView, FleetOfferView, FleetView,
-            IssuedCertificateView, LivenessView, UnmatchedCause,
+            IssuedCertificateView, LivenessView, PackagesView, PrerequisitesView, UnmatchedCause,
         },
         encoding::hex,
     },
@@ -44,6 +44,7 @@ impl AgentState {
             claim_number: self.status.claim_number,
             record: self.session.record().clone(),
             assignment,
+            prerequisites: self.prerequisites_view(),
             acceptance: self.acceptance(),
             certificate: self.certificate_in_use(),
             connection_settings: settings.filter(|_| !is_undetermined).map_or(without_settings, AgentSettings::view),
@@ -53,6 +54,14 @@ impl AgentState {
             effective_config: EffectiveConfigState::view(self.effective_config.as_deref(), fleet, reported),
             reoffer_granted: reoffer.and_then(whole_seconds),
         })
+    }
+
+    /// Returns the state of the prerequisites. While the assignment is about to change, the state of the packages stays.
+    fn prerequisites_view(&self) -> PrerequisitesView {
+        if self.assignment.deadline().is_some() {
+            return PrerequisitesView { config: None, packages: PackagesView::Undetermined };
+        }
+        self.prerequisites.as_ref().map(|it| it.view.clone()).unwrap_or_default()
     }
 
     /// Returns the client certificate of the agent's connection, if it was issued to this agent.

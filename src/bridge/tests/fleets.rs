@@ -33,12 +33,13 @@ pub(super) fn fleet(namespace: &str, name: &str) -> FleetEntry {
         enrollment: Enrollment { methods: Some(vec![EnrollmentMethod::Anonymous]), ..Enrollment::default() },
         effective_config: EffectiveConfigDetail::Hash,
         offering: Offering::NoRevision,
+        history: Vec::new(),
         credentials: None,
     }
 }
 
 /// Returns a revision that offers a file with this text to every agent.
-fn with_file(text: &str, origin: ContentOrigin) -> Revision {
+pub(super) fn with_file(text: &str, origin: ContentOrigin) -> Revision {
     let file = RevisionFile {
         name: "collector.yaml".into(),
         content_type: "text/yaml".into(),
@@ -79,7 +80,10 @@ impl FleetEntry {
         self.giving_revision(with_file(text, origin))
     }
 
-    fn giving_revision(self, revision: Revision) -> Self {
+    /// Offers this revision to every agent.
+    pub(super) fn giving_revision(mut self, revision: Revision) -> Self {
+        let created = Timestamp::from_second(self.history.len().try_into().unwrap()).unwrap();
+        self.history.push((revision.hash().to_string(), created));
         let loaded = Arc::new(LoadedRevision::new(revision.hash(), revision));
         let epoch = match &self.offering {
             Offering::Revisions(revisions) => revisions.epoch + 1,

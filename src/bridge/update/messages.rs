@@ -47,7 +47,11 @@ impl AgentUpdate<'_> {
         self.request_missing_text();
         self.redact(&mut inbound.message);
         inbound.remote = Some(client.connection.remote);
+        let has_components = inbound.message.available_components.is_some();
         let processed = self.state.session.receive(inbound, client.channel(), self.now);
+        if has_components {
+            self.state.session.share_component_names(|names| self.inputs.component_names.lock().intern(names));
+        }
         // This must precede the look-up of the offer, which depends on the client's identity.
         if processed.is_from_agent() {
             self.record_client(Some(client));

@@ -75,6 +75,7 @@ impl<'a> AgentUpdate<'a> {
         }
         if state.status.is_released() {
             state.assignment.free_memory();
+            state.prerequisites = None;
             (state.connection_settings, state.approval, state.suspended_until) = (None, ApprovalWait::No, None);
         }
         list.extend(urgency.filter(|_| state.status.is_ours()).map(AgentAction::WriteStatus));

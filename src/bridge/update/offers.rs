@@ -9,7 +9,7 @@ use opamp::{
 
 use super::AgentUpdate;
 use crate::{
-    agent_status::{agent_summary::Acceptance, queue::Urgency},
+    agent_status::{agent_summary::Acceptance, agent_view::PrerequisitesView, queue::Urgency},
     bridge::{
         actions::AgentAction,
         assignment::DesiredConnectionSettings,
@@ -31,6 +31,7 @@ impl AgentUpdate<'_> {
         let previous = hashes(self.state.offer());
         self.state.suspended_until.take_if(|until| *until <= self.now.instant);
         self.refresh_assignment();
+        self.refresh_prerequisites();
         self.refresh_connection_settings(presence.channel);
         self.forget_previous_secrets();
         self.review_open_request();
@@ -55,6 +56,14 @@ impl AgentUpdate<'_> {
         self.write((previous != next).then_some(Urgency::Configuration));
         self.write(update.urgency);
         self.actions.list.extend(update.outdated.map(AgentAction::RefreshFleet));
+    }
+
+    fn refresh_prerequisites(&mut self) {
+        let next = self.state.assigned().map(|agent| agent.prerequisites(self.inputs));
+        let next = next.filter(|next| next.view != PrerequisitesView::default());
+        let is_changed = self.state.prerequisites.as_ref().map(|it| &it.view) != next.as_ref().map(|it| &it.view);
+        self.state.prerequisites = next.map(Box::new);
+        self.write(is_changed.then_some(Urgency::Configuration));
     }
 
     fn refresh_connection_settings(&mut self, channel: Channel) {

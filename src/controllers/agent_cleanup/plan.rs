@@ -277,6 +277,7 @@ mod tests {
                 enrollment: Enrollment { methods: Some(vec![EnrollmentMethod::Anonymous]), ..Enrollment::default() },
                 effective_config: EffectiveConfigDetail::Hash,
                 offering: Offering::NoRevision,
+                history: Vec::new(),
                 credentials: None,
             })
         });

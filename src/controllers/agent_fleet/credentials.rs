@@ -11,6 +11,7 @@ use crate::{
         compile::not_ready_message,
         connection_settings::{RevisionConnectionSettings, SourceReference},
         credentials::{Credentials, credentials_secret_name},
+        packages::RevisionPackage,
         references::ResolvedReferences,
         validation::credentials::{credentials_to_store, validate},
     },
@@ -53,6 +54,8 @@ pub struct ObservedCredentials<'a> {
     pub target: Option<&'a RevisionConnectionSettings>,
     /// The settings of the revisions that the fleet offers now.
     pub served: &'a [&'a RevisionConnectionSettings],
+    /// The packages of all these revisions.
+    pub packages: &'a [&'a RevisionPackage],
     /// Whether [`Self::served`] is complete. Otherwise, this replica has not loaded every revision that the fleet's
     /// status names.
     pub is_complete: bool,
@@ -84,8 +87,12 @@ pub fn plan(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> Credentia
 
 fn change(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> CredentialsSecretChange {
     let uid = fleet.metadata.uid.as_deref().unwrap_or_default();
-    let all = || observed.served.iter().copied().chain(observed.target);
-    let references: BTreeSet<SourceReference> = all().flat_map(RevisionConnectionSettings::references).collect();
+    let all = || {
+        let settings = observed.served.iter().copied().chain(observed.target);
+        let of_packages = observed.packages.iter().flat_map(|package| package.credential_uses());
+        settings.flat_map(RevisionConnectionSettings::credential_uses).chain(of_packages)
+    };
+    let references: BTreeSet<SourceReference> = all().flat_map(|it| it.references()).collect();
     let previous = match observed.stored {
         StoredCredentials::Missing => None,
         StoredCredentials::Known { version, credentials } => Some((version, credentials)),
@@ -196,7 +203,8 @@ mod tests {
 
     fn after_plan((target, served, is_complete, values, stored): Case<'_>) -> Result<AfterPlan, &'static str> {
         let found = found(values);
-        let observed = ObservedCredentials { target, served, is_complete, found: &found, stored: &stored };
+        let observed =
+            ObservedCredentials { target, served, packages: &[], is_complete, found: &found, stored: &stored };
         after(&plan(&fleet(), &observed).change)
     }
 
@@ -243,8 +251,14 @@ mod tests {
     fn credentials_secret_update_contains_the_observed_resource_version() {
         let new = settings("new");
         let (found, stored) = (found(&[("new", "2")]), stored(&[("new", "1")]));
-        let known =
-            ObservedCredentials { target: Some(&new), served: &[], is_complete: true, found: &found, stored: &stored };
+        let known = ObservedCredentials {
+            target: Some(&new),
+            served: &[],
+            packages: &[],
+            is_complete: true,
+            found: &found,
+            stored: &stored,
+        };
         let CredentialsSecretChange::Write(secret) = plan(&fleet(), &known).change else { panic!("it was rotated") };
         assert_eq!(
             (secret.name_any().as_str(), secret.resource_version().as_deref()),
@@ -261,6 +275,7 @@ mod tests {
             (ResolvedReferences::new(), Some("ConnectionSettings new: header ")),
         ] {
             let known = ObservedCredentials {
+                packages: &[],
                 target: Some(&new),
                 served: &[],
                 is_complete: true,

@@ -11,7 +11,9 @@ use crate::{
     agent_status::agent_summary::{AgentSummary, ConditionSummary, OfferProgress},
     api::{
         agent_fleet::{AgentCounts, AgentFailure},
+        agent_package::PackageCounts,
         condition::ConditionStatus,
+        reasons::AgentReason,
     },
     fleets::fleet::RevisionReferences,
     kubernetes::ObjectKey,
@@ -53,13 +55,16 @@ impl FleetCounters {
             *counts.pending_approval.get_or_insert_default() += 1;
             return;
         }
+        if let Some(reason) = agent.packages {
+            *package_counter(counts.packages.get_or_insert_default(), reason) += 1;
+        }
         counts.unsupported += i64::from(!agent.accepts_remote_config);
-        if !agent.accepts_remote_config && !agent.accepts_connection_settings {
+        if !agent.accepts_remote_config && !agent.accepts_connection_settings && !agent.accepts_packages {
             return;
         }
         let reported = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == *fleet_uid);
         let is_comparable = reported.zip(offered).is_some_and(|(reported, offered)| *reported.hash == **offered);
-        let has_applied = is_comparable && is_true(agent.config_applied.as_ref());
+        let has_applied = is_comparable && runs_its_revision(agent);
         let is_present = agent.is_connected() || agent.is_reconnecting(RECONNECT_GRACE_PERIOD, now);
         self.present += i64::from(is_present);
         counts.up_to_date += i64::from(has_applied && agent.is_connected());
@@ -70,6 +75,25 @@ impl FleetCounters {
             *failed += 1;
             add_failure(failures, agent, refusal.reason, &refusal.message);
         }
+    }
+}
+
+fn runs_its_revision(agent: &AgentSummary) -> bool {
+    match agent.packages.map(AgentReason::verdict) {
+        Some(ConditionStatus::False) => false,
+        Some(ConditionStatus::True) if !agent.accepts_remote_config => true,
+        Some(ConditionStatus::True | ConditionStatus::Unknown) | None => is_true(agent.config_applied.as_ref()),
+    }
+}
+
+fn package_counter(counts: &mut PackageCounts, reason: AgentReason) -> &mut i64 {
+    match (reason.verdict(), reason) {
+        (ConditionStatus::True, _) => &mut counts.installed,
+        (ConditionStatus::Unknown, _) => &mut counts.unsupported,
+        (ConditionStatus::False, AgentReason::InstallFailed | AgentReason::NoArtifact) => &mut counts.install_failed,
+        (ConditionStatus::False, AgentReason::Downloading) => &mut counts.downloading,
+        (ConditionStatus::False, AgentReason::Installing) => &mut counts.installing,
+        (ConditionStatus::False, _) => &mut counts.install_pending,
     }
 }
 

@@ -31,6 +31,7 @@ use crate::{
         compile::{CompilationResult, NamedInputs, compile},
         connection_settings::{RevisionCertificate, RevisionConnectionSettings},
         credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
+        packages::RevisionPackage,
         references::{SourceKind, UnresolvedReference},
         revision::Revision,
         revision_secret::revision_secret_name,
@@ -75,6 +76,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let named = NamedInputs {
         remote_configs: inputs.add_named(&fleet, &context.remote_configs.store),
         connection_settings: inputs.add_named(&fleet, &context.connection_settings.store),
+        packages: inputs.add_named(&fleet, &context.packages.store),
     };
     let offer = observe_offer(&fleet, &mut inputs, &context.replica);
     let (spec, secrets) = (fleet.spec.clone(), context.replica.policy.secrets);
@@ -155,7 +157,10 @@ fn observe_offer(fleet: &AgentFleet, inputs: &mut InputSnapshot, replica: &Conte
     let (fleets, uid) = (replica.fleet_cache.load(), fleet.uid().unwrap_or_default());
     let entry = fleets.fleet(&inputs.object.namespace, &inputs.object.name);
     let revisions: Vec<_> = entry.iter().flat_map(|entry| entry.revisions()).cloned().collect();
-    for reference in revisions.iter().filter_map(|it| it.settings()).flat_map(|settings| settings.references()) {
+    let of_settings = revisions.iter().filter_map(|it| it.settings()).flat_map(|settings| settings.references());
+    for reference in
+        of_settings.chain(revisions.iter().flat_map(|it| it.packages()).flat_map(RevisionPackage::references))
+    {
         inputs.track(reference.kind, &reference.name);
     }
     let mut is_complete = true;
@@ -192,7 +197,19 @@ async fn plan_credentials(
 ) -> Result<CredentialsPlan, RequestError> {
     let target = revision.as_ref().ok().and_then(|compiled| compiled.settings.as_ref());
     let served: &Vec<_> = &offer.revisions.iter().filter_map(|it| it.settings()).map(AsRef::as_ref).collect();
-    let references = served.iter().copied().chain(target).flat_map(RevisionConnectionSettings::references).collect();
+    let packages: &Vec<_> = &offer
+        .revisions
+        .iter()
+        .flat_map(|it| it.packages())
+        .chain(revision.iter().flat_map(|it| &it.packages))
+        .collect();
+    let references = served
+        .iter()
+        .copied()
+        .chain(target)
+        .flat_map(RevisionConnectionSettings::references)
+        .chain(packages.iter().flat_map(|it| it.references()))
+        .collect();
     let (uid, found) = (fleet.uid().unwrap_or_default(), &inputs.resolve(&references).await?);
     let stored = &match inputs.content(SourceKind::Secret, &credentials_secret_name(&uid)).await? {
         Ok(content) if content.secret_type.as_deref() == Some(CREDENTIALS_TYPE) => StoredCredentials::Known {
@@ -207,7 +224,10 @@ async fn plan_credentials(
             return Ok(CredentialsPlan { change: CredentialsSecretChange::Nothing, not_ready });
         }
     };
-    Ok(credentials::plan(fleet, &ObservedCredentials { target, served, is_complete: offer.is_complete, found, stored }))
+    Ok(credentials::plan(
+        fleet,
+        &ObservedCredentials { target, served, packages, is_complete: offer.is_complete, found, stored },
+    ))
 }
 
 fn enrollment_faults(

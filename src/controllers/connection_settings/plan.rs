@@ -3,12 +3,8 @@
 use jiff::Timestamp;
 
 use crate::{
-    api::{
-        condition::merge,
-        connection_settings::{ConnectionSettings, ConnectionSettingsStatus},
-        reasons::{ConnectionSettingsReason, readiness_conditions},
-    },
-    controllers::status_update::{MAX_LISTED_FLEETS, StatusUpdate, transition},
+    api::{connection_settings::ConnectionSettings, reasons::ConnectionSettingsReason},
+    controllers::status_update::{StatusUpdate, plan_input_status},
 };
 
 /// Plans the status and events of ConnectionSettings. `faults` are the problems of the values that they refer to, most
@@ -20,20 +16,9 @@ pub fn plan(
     fleets: &[String],
     now: Timestamp,
 ) -> Option<StatusUpdate> {
-    if settings.metadata.deletion_timestamp.is_some() {
-        return None;
-    }
-    let previous = settings.status.clone().unwrap_or_default();
-    let observed_generation = settings.metadata.generation.unwrap_or_default();
     let valid = [(ConnectionSettingsReason::Valid, String::new())];
-    let findings = readiness_conditions(if faults.is_empty() { &valid[..] } else { faults });
-    let event = transition(&previous.conditions, &findings);
-    let status = ConnectionSettingsStatus {
-        observed_generation,
-        fleets: fleets.iter().take(MAX_LISTED_FLEETS).cloned().collect(),
-        conditions: merge(&previous.conditions, findings, Some(observed_generation), now),
-    };
-    StatusUpdate::between(&previous, &status, event)
+    let reasons = if faults.is_empty() { &valid[..] } else { faults };
+    plan_input_status(&settings.metadata, settings.status.as_ref(), reasons, fleets, now)
 }
 
 #[cfg(test)]

@@ -2,4 +2,5 @@
 
 mod cache;
 pub mod connection_settings;
+pub mod packages;
 pub mod remote_config;

@@ -1,6 +1,10 @@
 //! Computes the encoded offers of a revision. Agents that receive the same files share one offer.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use minijinja::Value;
@@ -20,9 +24,11 @@ use crate::{
     },
     revisions::{
         connection_settings::RevisionConnectionSettings,
+        packages::RevisionPackage,
         revision::{MAX_ENTRIES, Revision, RevisionEntry, RevisionFile, RevisionHash, SecretContent, quoting},
         secret_redactor::SecretRedactor,
         template::{Template, TemplateError, agent_value},
+        validation::collector_config::RequiredComponent,
         yaml::{self, Quoting},
     },
 };
@@ -53,6 +59,7 @@ pub struct LoadedRevision {
     hash: RevisionHash,
     entries: Vec<LoadedEntry>,
     settings: Option<Arc<RevisionConnectionSettings>>,
+    packages: Vec<RevisionPackage>,
     secrets: SecretRedactor,
     offers: OfferCache,
 }
@@ -62,6 +69,8 @@ struct LoadedEntry {
     /// The compiled files, in the order of the entry. Empty if the files are not templates.
     templates: Vec<Result<Template, TemplateError>>,
     values: Value,
+    /// The components that the files need, unless they are templates.
+    components: OnceLock<Vec<RequiredComponent>>,
     /// Whether errors may quote the template values.
     quoting: Quoting,
 }
@@ -89,6 +98,7 @@ impl LoadedRevision {
             hash,
             entries: revision.entries.into_iter().map(LoadedEntry::new).collect(),
             settings: revision.opamp.map(Arc::new),
+            packages: revision.packages,
             secrets,
             offers: OfferCache::default(),
         }
@@ -106,6 +116,21 @@ impl LoadedRevision {
         self.settings.as_ref()
     }
 
+    /// Returns the packages. Without any, agents keep the packages that they have.
+    #[must_use]
+    pub fn packages(&self) -> &[RevisionPackage] {
+        &self.packages
+    }
+
+    /// Returns the components that the collector configurations of one agent need.
+    pub fn required_components(&self, uid: &InstanceUid, attributes: &Attributes) -> Vec<RequiredComponent> {
+        let entries = self.entries.iter().filter(|loaded| loaded.entry.format == ConfigFormat::OpenTelemetryCollector);
+        entries
+            .filter(|loaded| loaded.selects(attributes))
+            .flat_map(|loaded| loaded.components(uid, attributes))
+            .collect()
+    }
+
     /// Returns a redactor for the revision's content that comes from Secrets.
     #[must_use]
     pub fn secrets(&self) -> &SecretRedactor {
@@ -114,10 +139,9 @@ impl LoadedRevision {
 
     /// Returns the offer for one agent. Equal attributes produce equal bytes on every replica.
     pub fn offer(&self, uid: &InstanceUid, attributes: &Attributes, secrets: SecretContent) -> OfferResult {
-        let selects = |selector: &AttributeSelector| selector.matches(|key| attributes.get(key));
         let (mut selected, mut entries) = (0_u64, Vec::new());
         for (index, loaded) in (0_u32..).zip(&self.entries) {
-            if loaded.entry.selector.as_ref().is_none_or(selects) {
+            if loaded.selects(attributes) {
                 selected |= 1_u64.checked_shl(index).unwrap_or_default();
                 entries.push(loaded);
             }
@@ -145,8 +169,23 @@ impl LoadedEntry {
             },
             values: values.collect::<BTreeMap<_, _>>().into(),
             quoting: entry.values.values().map(|value| quoting(value.origin)).max().unwrap_or(Quoting::Allowed),
+            components: OnceLock::new(),
             entry,
         }
+    }
+
+    fn selects(&self, attributes: &Attributes) -> bool {
+        let matches = |selector: &AttributeSelector| selector.matches(|key| attributes.get(key));
+        self.entry.selector.as_ref().is_none_or(matches)
+    }
+
+    fn components(&self, uid: &InstanceUid, attributes: &Attributes) -> Vec<RequiredComponent> {
+        let of_file = |(index, file): (usize, &RevisionFile)| {
+            let body = self.render(index, file, uid, attributes).unwrap_or_default();
+            RequiredComponent::all_in(&body, quoting(file.origin))
+        };
+        let parse = || self.entry.files.iter().enumerate().flat_map(of_file).collect();
+        if self.templates.is_empty() { self.components.get_or_init(parse).clone() } else { parse() }
     }
 
     /// Returns the body of a file for one agent. `index` is the position of the file in the entry.

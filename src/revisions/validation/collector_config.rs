@@ -1,4 +1,4 @@
-//! Finds components that a collector's configuration uses but does not define.
+//! Finds components that a collector's configuration uses but does not define, and those that a collector lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +20,8 @@ pub const MAX_WARNINGS: usize = 8;
 const MAX_WARNING_BYTES: usize = 1_000;
 /// Maximum length of a pipeline's name in a warning, in bytes. Each use of a component has a copy of the name.
 const MAX_PIPELINE_NAME_BYTES: usize = 100;
+/// Maximum length of a type of component in bytes. The collector has the same limit.
+const MAX_TYPE_BYTES: usize = 63;
 /// Maximum number of component IDs that are kept for one section of a file.
 const MAX_DEFINITIONS: usize = 256;
 
@@ -108,6 +110,55 @@ fn used_components(config: &Value) -> Vec<UsedComponent> {
         }
     }
     used
+}
+
+/// A type of component that a collector must contain to start with a configuration.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct RequiredComponent {
+    /// The sections that may contain the type, the usual one first.
+    sections: &'static [&'static str],
+    name: String,
+    quoting: Quoting,
+}
+
+impl RequiredComponent {
+    /// Returns the types that a file defines or uses. A collector refuses an unknown type even if no pipeline uses it.
+    pub(crate) fn all_in(body: &[u8], quoting: Quoting) -> Vec<Self> {
+        const SECTIONS: &[&str] = &["receivers", "processors", "exporters", "connectors", "extensions"];
+        let Ok(Some(config)) = yaml::read(&String::from_utf8_lossy(body), quoting) else { return Vec::new() };
+        let defined = SECTIONS.chunks(1).flat_map(|section| {
+            config[section[0]].as_object().into_iter().flatten().map(move |(id, _)| (section, id.clone()))
+        });
+        let used = used_components(&config).into_iter().map(|used| (used.list.1, used.id));
+        // The collector also accepts a path such as `otlp::endpoint` as a key.
+        let types = defined.chain(used).filter(|(_, id)| !is_expanded_later(id)).filter_map(|(sections, id)| {
+            Some(Self { sections, name: shorten(id.split(['/', ':']).next()?.trim(), MAX_TYPE_BYTES), quoting })
+        });
+        types.collect::<BTreeSet<_>>().into_iter().take(MAX_DEFINITIONS).collect()
+    }
+
+    /// Returns whether a collector with these [names](opamp::reports::component_names) certainly lacks the type. A
+    /// collector that was built without module information reports empty sections.
+    pub(crate) fn is_missing_from(&self, names: &str) -> bool {
+        let of =
+            |section: &'static str| names.lines().filter_map(move |it| it.strip_prefix(section)?.strip_prefix('/'));
+        // A renamed component still accepts its previous name, but the collector may report only the new one.
+        let provides = |name: &str| {
+            name == self.name
+                || name.bytes().filter(|byte| *byte != b'_').eq(self.name.bytes())
+                || (name, &*self.name) == ("otlp_grpc", "otlp")
+        };
+        of(self.sections[0]).next().is_some() && !self.sections.iter().copied().flat_map(of).any(provides)
+    }
+
+    /// Returns a text such as `exporter debug`. Never quotes content from a Secret.
+    pub(crate) fn describe(&self) -> String {
+        let role = self.sections[0].trim_end_matches('s');
+        match self.quoting {
+            Quoting::Allowed => format!("{role} {}", self.name),
+            Quoting::Forbidden => format!("one {role} in a file from a Secret"),
+        }
+    }
 }
 
 /// Returns whether the collector expands this text at startup, such as `${env:NAME}` or `${file:PATH}`.
@@ -216,6 +267,29 @@ service:
     traces: {receivers: [otlp, otlp/2], processors: [batch], exporters: [debug, count]}
     metrics/counted: {receivers: [count], exporters: [debug]}
 ";
+
+    #[test]
+    fn component_is_missing_only_if_the_collector_certainly_lacks_its_type() {
+        let names = "connectors/count\nexporters/debug\nexporters/otlp_grpc\nexporters/otlp_http\nreceivers/nop\n";
+        let missing = |text: &str, quoting| {
+            let required = RequiredComponent::all_in(text.as_bytes(), quoting);
+            required.iter().find(|it| it.is_missing_from(names)).map(RequiredComponent::describe)
+        };
+        for (case, text, expected) in [
+            ("defined", "exporters: {nosuch/eu: {}}", Some("exporter nosuch")),
+            ("used", "service: {pipelines: {logs: {exporters: [debu]}}}", Some("exporter debu")),
+            ("in another section", "receivers: {debug: {}}", Some("receiver debug")),
+            ("with a name or a path", "exporters: {debug/eu: {}, 'debug::verbosity': basic}", None),
+            ("a connector", "service: {pipelines: {logs: {exporters: [count]}}}", None),
+            ("previous names", "exporters: {otlp: {}, otlphttp: {}}", None),
+            ("expanded later", "service: {pipelines: {logs: {exporters: ['${env:TO}']}}}", None),
+            ("the section is not reported", "processors: {batch: {}}", None),
+        ] {
+            assert_eq!(missing(text, Quoting::Allowed).as_deref(), expected, "{case}");
+        }
+        let hidden = missing("exporters: {nosuch: {}}", Quoting::Forbidden);
+        assert_eq!(hidden.unwrap(), "one exporter in a file from a Secret");
+    }
 
     #[test]
     fn defined_components_cause_no_finding() {

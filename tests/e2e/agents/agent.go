@@ -40,6 +40,8 @@ type agent struct {
 	// status is what a real agent keeps on its disk: what it last reported of a configuration.
 	status  *protobufs.RemoteConfigStatus
 	running *protobufs.AgentConfigMap
+	// packages is nil unless the agent accepts packages.
+	packages types.PackagesStateProvider
 }
 
 // seen is what happened to an agent since it was made; stopping and starting it does not reset it.
@@ -91,9 +93,13 @@ func uidText(uid types.InstanceUid) string {
 }
 
 func newAgent(index int, options *options, reports *reports) *agent {
+	var packages types.PackagesStateProvider
+	if options.behaviour.packages {
+		packages = newPackageStore()
+	}
 	return &agent{
 		index: index, uid: instanceUid(options.seed, index), options: options, reports: reports,
-		startedAt: uint64(time.Now().UnixNano()), connection: options.connection,
+		startedAt: uint64(time.Now().UnixNano()), connection: options.connection, packages: packages,
 	}
 }
 
@@ -157,6 +163,11 @@ func (a *agent) startClient(ctx context.Context, c client.OpAMPClient, status *p
 				return a.effectiveConfig(), nil
 			},
 		},
+	}
+	if a.packages != nil { // SetCapabilities refuses these capabilities before the start
+		settings.PackagesStateProvider = a.packages
+		settings.Capabilities = capabilities | protobufs.AgentCapabilities_AgentCapabilities_AcceptsPackages |
+			protobufs.AgentCapabilities_AgentCapabilities_ReportsPackageStatuses
 	}
 	return c.Start(ctx, settings)
 }
@@ -308,6 +319,11 @@ func (a *agent) received(ctx context.Context, message *types.MessageData) {
 		a.mutex.Lock()
 		a.settingsHash = message.OfferedConnectionsSettingsHash
 		a.mutex.Unlock()
+	}
+	if message.PackageSyncer != nil {
+		if err := message.PackageSyncer.Sync(ctx); err != nil {
+			a.reports.event(a, "problem", fields{"error": err.Error()})
+		}
 	}
 	if message.RemoteConfig != nil {
 		a.offered(ctx, message.RemoteConfig)

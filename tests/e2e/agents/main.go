@@ -85,6 +85,8 @@ type options struct {
 type behaviour struct {
 	// refuse makes an agent report FAILED for a configuration that contains this text; empty: it refuses nothing.
 	refuse string
+	// packages makes an agent download and install packages.
+	packages bool
 	// ignore makes an agent never answer an offer.
 	ignore bool
 	// delay passes between APPLYING and APPLIED; zero: APPLIED at once.
@@ -123,6 +125,7 @@ func parse(arguments []string) (options, error) {
 	set.Var(&o.identifying, "identifying", "identifying attribute key=value; may be repeated (default service.name=otelcol and the uid as service.instance.id)")
 	set.Var(&o.nonIdentifying, "non-identifying", "non-identifying attribute key=value; may be repeated")
 	set.StringVar(&o.behaviour.refuse, "refuse", "", "report FAILED for configuration that contains this text")
+	set.BoolVar(&o.behaviour.packages, "packages", false, "download and install packages")
 	set.BoolVar(&o.behaviour.ignore, "ignore", false, "never answer an offer")
 	set.DurationVar(&o.behaviour.delay, "delay", 0, "time between APPLYING and APPLIED")
 	set.BoolVar(&o.behaviour.noConfig, "no-config", false, "do not accept remote configuration")

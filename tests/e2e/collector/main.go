@@ -59,6 +59,17 @@ func factories() (otelcol.Factories, error) {
 	)
 	return otelcol.Factories{
 		Extensions: extensions, Receivers: receivers, Processors: processors, Exporters: exporters,
+		ExtensionModules: modules(extensions), ReceiverModules: modules(receivers),
+		ProcessorModules: modules(processors), ExporterModules: modules(exporters),
 		Telemetry: otelconftelemetry.NewFactory(),
 	}, errors.Join(e1, e2, e3, e4)
+}
+
+// modules lists the components that the collector reports as available. It omits their previous names.
+func modules[F component.Factory](factories map[component.Type]F) map[component.Type]string {
+	listed := map[component.Type]string{}
+	for _, factory := range factories {
+		listed[factory.Type()] = "v0.149.0"
+	}
+	return listed
 }

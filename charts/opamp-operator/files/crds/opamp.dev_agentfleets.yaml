@@ -344,6 +344,29 @@ spec:
                     - name
                     x-kubernetes-list-type: map
                 type: object
+              packages:
+                description: |-
+                  The AgentPackages of this namespace that the members install, at most
+                  16. Members delete the packages that the list does not contain; if it is
+                  empty, they keep all. With two equal package names or two TopLevel
+                  packages, the fleet is `Stalled, PackageClash`. A member gets new files
+                  after it has installed its packages. A rollback reverses this order.
+                items:
+                  description: A package of a fleet.
+                  properties:
+                    name:
+                      description: The name of an AgentPackage in the fleet's namespace.
+                      maxLength: 253
+                      minLength: 1
+                      type: string
+                  required:
+                  - name
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
               priority:
                 description: |-
                   Decides which fleet an agent joins if several select it. Fleets in the
@@ -772,6 +795,49 @@ spec:
                     format: int64
                     minimum: 0
                     type: integer
+                  packages:
+                    description: |-
+                      The members by the state of their packages. Absent if the revisions of
+                      the members have no packages.
+                    properties:
+                      downloading:
+                        description: Members that are downloading a package.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      installFailed:
+                        description: Members that failed to install a package, or that no artifact selects.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      installPending:
+                        description: Members that have not started the installation.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      installed:
+                        description: Members that have all packages of their revision.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      installing:
+                        description: Members that are installing a package.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      unsupported:
+                        description: Members that do not accept packages, or do not report the result.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                    required:
+                    - downloading
+                    - installFailed
+                    - installPending
+                    - installed
+                    - installing
+                    - unsupported
+                    type: object
                   pendingApproval:
                     description: Members that wait for a user's approval, see `spec.enrollment.approval`.
                     format: int64
@@ -790,7 +856,7 @@ spec:
                   upToDate:
                     description: |-
                       Connected members that have applied the configuration of their revision,
-                      or for which it contains none.
+                      or for which it contains none, and that have installed its packages.
                     format: int64
                     minimum: 0
                     type: integer

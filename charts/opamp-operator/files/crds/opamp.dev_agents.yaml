@@ -212,8 +212,8 @@ spec:
                 type: object
               conditions:
                 description: |-
-                  `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`
-                  and `CertificateIssued`.
+                  `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`,
+                  `PackagesInstalled` and `CertificateIssued`.
                 items:
                   properties:
                     lastTransitionTime:
@@ -529,6 +529,50 @@ spec:
                 format: int64
                 minimum: -1
                 type: integer
+              packages:
+                description: "The packages that the agent reports: the first 16, offered ones first."
+                items:
+                  description: What an agent reports about one package.
+                  properties:
+                    downloadBytesPerSecond:
+                      description: The rate of the download, while the agent is downloading.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    downloadPercent:
+                      description: How much of the file the agent has downloaded, while it is downloading.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    error:
+                      description: The last error, shortened. The condition `PackagesInstalled` has more.
+                      maxLength: 1024
+                      type: string
+                    installedVersion:
+                      description: The version that the agent has. Absent if it has none.
+                      maxLength: 253
+                      type: string
+                    name:
+                      description: The name of the package.
+                      maxLength: 253
+                      type: string
+                    offeredVersion:
+                      description: The version that the agent was offered. Absent for a local package.
+                      maxLength: 253
+                      type: string
+                    status:
+                      description: |-
+                        `InstallPending`, `Downloading`, `Installing`, `Installed` or
+                        `InstallFailed`.
+                      maxLength: 32
+                      type: string
+                  required:
+                  - name
+                  - status
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-type: atomic
               remoteConfig:
                 description: The configuration that the agent was offered, and its result.
                 properties:

@@ -389,7 +389,7 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: The observed state of the settings. Only the operator writes it.
+            description: The observed state of the object. Only the operator writes it.
             properties:
               conditions:
                 description: |-
@@ -440,7 +440,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               fleets:
-                description: The names of the fleets that use these settings, sorted; the first 64.
+                description: The names of the fleets that use this object, sorted; the first 64.
                 items:
                   maxLength: 253
                   type: string

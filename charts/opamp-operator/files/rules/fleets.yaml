@@ -3,10 +3,10 @@
   resources: [agentfleets]
   verbs: [get, list, watch]
 - apiGroups: [opamp.dev]
-  resources: [remoteconfigs, connectionsettings]
+  resources: [remoteconfigs, connectionsettings, agentpackages]
   verbs: [list, watch]
 - apiGroups: [opamp.dev]
-  resources: [agentfleets/status, remoteconfigs/status, connectionsettings/status]
+  resources: [agentfleets/status, remoteconfigs/status, connectionsettings/status, agentpackages/status]
   verbs: [patch]
 # The operator creates an Agent at the first report, labels it, and deletes it later.
 - apiGroups: [opamp.dev]

@@ -7,12 +7,16 @@ use std::{collections::BTreeMap, sync::Arc};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kube::{Resource, ResourceExt as _};
 use opamp_operator::{
-    api::{agent_fleet::AgentFleet, connection_settings::ConnectionSettings, remote_config::RemoteConfig},
+    api::{
+        agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings,
+        remote_config::RemoteConfig,
+    },
     revisions::{
         compile::{FleetInput, NamedInputs, compile},
         connection_settings::to_revision_settings,
         credentials::Credential,
         inspect,
+        packages::RevisionPackage,
         references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference},
         revision::SecretContent,
         validation::credentials,
@@ -31,6 +35,7 @@ pub(super) fn check(manifests: &mut [Manifest<'_>]) {
     let named = NamedInputs {
         remote_configs: check_kind(manifests, &mut references, check_files),
         connection_settings: check_kind(manifests, &mut references, check_settings),
+        packages: check_kind(manifests, &mut references, check_package),
     };
     let invalid: Vec<_> = manifests.iter().filter(|it| it.has_errors()).map(Manifest::title).collect();
     let is_reported = |message: &str| {
@@ -116,11 +121,17 @@ fn missing(references: &ResolvedReferences) -> impl Iterator<Item = &SourceRefer
     references.iter().filter(|(_, value)| **value == Err(UnresolvedReference::Object)).map(|(reference, _)| reference)
 }
 
-/// Gives missing objects empty values, so that the remaining checks run.
+/// Gives missing objects a value that is both an empty YAML file and a valid header, so that the remaining checks run.
 fn with_placeholders(references: &ResolvedReferences) -> ResolvedReferences {
     let mut completed = references.clone();
-    completed.extend(missing(references).map(|it| (it.clone(), Ok(Credential::new(Vec::new().into(), None)))));
+    completed.extend(missing(references).map(|it| (it.clone(), Ok(Credential::new("#".into(), None)))));
     completed
+}
+
+fn check_package(package: &AgentPackage, references: &ResolvedReferences, manifest: &mut Manifest<'_>) {
+    if let Err((_, message)) = RevisionPackage::new(package, &with_placeholders(references)) {
+        manifest.reject("spec", &message);
+    }
 }
 
 fn check_files(config: &RemoteConfig, references: &ResolvedReferences, manifest: &mut Manifest<'_>) {

@@ -83,6 +83,14 @@ fn reports_each_mistake_once_with_its_line() {
 }
 
 #[test]
+fn checks_packages_even_if_the_secret_of_a_header_is_not_in_the_files() {
+    let sample = include_str!("../../../../config/samples/80-package.yaml");
+    let header = "    headers: [{name: X-Key, valueFrom: {secretKeyRef: {name: store, key: key}}}]\n";
+    assert_eq!(report("f", &format!("{sample}{header}")).errors(), 0);
+    assert_eq!(report("f", &format!("{sample}{header}    signature: a\n")).errors(), 1);
+}
+
+#[test]
 fn checks_the_items_of_a_list() {
     let list =
         "kind: List\nitems:\n- {apiVersion: opamp.dev/v1alpha1, kind: AgentFleet, metadata: {name: a}, spec: {}}";

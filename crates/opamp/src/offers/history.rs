@@ -35,6 +35,8 @@ pub(crate) struct OfferRules {
     /// The capability of agents that report the status of an offer.
     pub(crate) reported_with: Capability,
     pub(crate) delivery: OfferDelivery,
+    /// Whether agents report many times while they apply an offer. Such a report says nothing about a newer offer.
+    pub(crate) reports_progress: bool,
     /// Finds the status in a message.
     pub(crate) status: fn(&mut AgentToServer) -> Option<WireStatus<'_>>,
 }
@@ -123,6 +125,10 @@ impl OfferHistory {
         let starts_empty =
             target.rules.delivery == OfferDelivery::EachSession && self.known_hash(target).is_none_or(<[u8]>::is_empty);
         self.sent = self.sent.filter(|sent| sent.hash == target.hash && (!starts_empty || sent.is_of_this_session()));
+        let is_progress = target.rules.reports_progress
+            && trigger == OfferTrigger::ReplyToStatus
+            && target.status.report.as_ref().is_some_and(|report| report.state == OfferState::Applying);
+        let trigger = if is_progress { OfferTrigger::Reply } else { trigger };
         let is_due = if self.is_reoffered { Ok(true) } else { self.is_due(target, trigger, now) };
         // Only the first message after a request can repeat the current offer.
         self.request = self.request.and(Some(OfferRequest::Next));

@@ -6,6 +6,7 @@
 pub mod connection_settings;
 mod encoded;
 pub(crate) mod history;
+pub mod packages;
 mod remote_config;
 pub(crate) mod status;
 
@@ -28,16 +29,19 @@ pub enum OfferKind {
     RemoteConfig,
     /// How the agent connects to the server.
     ConnectionSettings,
+    /// The files that the agent downloads and installs.
+    Packages,
 }
 
 impl OfferKind {
     /// All kinds, in the order of their declaration. A message shares the bytes of its first offer and copies the others.
-    pub const ALL: [Self; 2] = [Self::RemoteConfig, Self::ConnectionSettings];
+    pub const ALL: [Self; 3] = [Self::RemoteConfig, Self::ConnectionSettings, Self::Packages];
 
     pub(crate) fn rules(self) -> &'static OfferRules {
         match self {
             Self::RemoteConfig => &remote_config::RULES,
             Self::ConnectionSettings => &connection_settings::RULES,
+            Self::Packages => &packages::RULES,
         }
     }
 }
@@ -93,6 +97,8 @@ pub struct Offer {
     pub remote_config: Option<Arc<EncodedOffer>>,
     /// The connection settings.
     pub connection_settings: Option<Arc<EncodedOffer>>,
+    /// The packages.
+    pub packages: Option<Arc<EncodedOffer>>,
     /// Whether the agent may request a certificate.
     pub certificate_requests: CertificateRequests,
 }
@@ -104,6 +110,7 @@ impl Offer {
         match kind {
             OfferKind::RemoteConfig => self.remote_config.as_deref(),
             OfferKind::ConnectionSettings => self.connection_settings.as_deref(),
+            OfferKind::Packages => self.packages.as_deref(),
         }
     }
 }
@@ -128,6 +135,7 @@ mod tests {
                 encoded: content,
                 heartbeat: None,
             })),
+            packages: None,
             certificate_requests: CertificateRequests::Served,
         };
         let shown = format!("{offer:?}");

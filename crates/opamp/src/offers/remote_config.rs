@@ -8,6 +8,7 @@ pub(super) const RULES: OfferRules = OfferRules {
     accepted_with: &[Capability::AcceptsRemoteConfig],
     reported_with: Capability::ReportsRemoteConfig,
     delivery: OfferDelivery::EachSession,
+    reports_progress: false,
     status: |message| {
         let status = message.remote_config_status.as_mut()?;
         Some((&status.last_remote_config_hash, status.status, &mut status.error_message))

@@ -11,14 +11,14 @@ mod health;
 
 pub use attribute_map::AttributeMap;
 pub use attributes::{Attributes, attributes};
-pub use components::{ComponentsSummary, count_components};
+pub use components::{ComponentsSummary, component_names, count_components};
 pub use effective_config::{EffectiveConfigSummary, EffectiveConfigText, summarise};
 pub use health::{Health, UnhealthyComponent, health};
 
 use crate::{
     capabilities::CapabilitySet,
     messages::AgentToServer,
-    offers::{OfferKind, OfferStatus, PerKind},
+    offers::{OfferKind, OfferStatus, PerKind, packages::PackageReports},
 };
 
 /// The latest known state of an agent. A newer report replaces a part completely (CMP-03).
@@ -32,6 +32,8 @@ pub struct AgentRecord {
     pub health: Option<Health>,
     /// The status of each kind of offer.
     pub offers: PerKind<OfferStatus>,
+    /// The status of each package. `None` until the server knows them.
+    pub packages: Option<Box<PackageReports>>,
     /// Hash and size of the effective configuration.
     pub effective_config: Option<Box<EffectiveConfigSummary>>,
     /// The components that the agent can run.
@@ -47,6 +49,9 @@ pub fn for_each_text(message: &mut AgentToServer, mut visit: impl FnMut(&mut Str
         if let Some((_, _, error)) = (kind.rules().status)(message) {
             visit(error);
         }
+    }
+    for package in message.package_statuses.iter_mut().flat_map(|all| all.packages.values_mut()) {
+        visit(&mut package.error_message);
     }
     let mut components: Vec<_> = message.health.iter_mut().collect();
     while let Some(component) = components.pop() {

@@ -204,7 +204,7 @@ impl Session {
             flags |= ServerToAgentFlags::ReportFullState as u64;
             self.announced_requests = None;
         }
-        if self.components_request.take_due(now.instant) {
+        if self.components_request.as_mut().is_some_and(|request| request.take_due(now.instant)) {
             flags |= ServerToAgentFlags::ReportAvailableComponents as u64;
         }
         flags

@@ -32,7 +32,8 @@ impl Session {
     /// never.
     #[must_use]
     pub fn next_retry(&self, now: Instant) -> Option<Instant> {
-        let reports = [self.full_state_request.retry_at(), self.components_request.retry_at()];
+        let reports =
+            [self.full_state_request.retry_at(), self.components_request.as_ref().and_then(|it| it.retry_at())];
         let offers = self.offers.0.iter().flatten().map(|history| history.retry_at());
         offers.chain(reports).flatten().filter(|at| *at > now).min()
     }

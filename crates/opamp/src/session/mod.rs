@@ -74,7 +74,8 @@ pub struct Session {
     last_message: Option<MessageKey>,
     gaps: GapLimiter,
     full_state_request: ReportRequest,
-    components_request: ReportRequest,
+    /// `None` unless the server needs the components, to save memory.
+    components_request: Option<Box<ReportRequest>>,
     /// `None` for the kinds that the agent never got, to save memory.
     offers: PerKind<Option<Box<OfferHistory>>>,
     queue: Option<Box<OneTimeQueue>>,
@@ -86,7 +87,8 @@ pub struct Session {
     last_reply: LastReply,
     /// This process or an earlier one has seen the agent.
     is_known: bool,
-    silence_limit: Duration,
+    /// In milliseconds, to save memory.
+    silence_limit: u32,
     /// The known heartbeat interval of the agent. Zero: heartbeats are disabled. `None`: unknown.
     heartbeat_interval: Option<Duration>,
 }
@@ -103,7 +105,7 @@ pub struct RestoredState {
     pub delivered: PerKind<Option<OfferHash>>,
     /// The attributes of the agent.
     pub description: Option<Attributes>,
-    /// The components whose count is known. The server does not request them again (CMPN-04).
+    /// The hash and the number of the components.
     pub available_components: Option<Box<ComponentsSummary>>,
 }
 
@@ -117,7 +119,7 @@ impl Session {
             last_message: None,
             gaps: GapLimiter::default(),
             full_state_request: ReportRequest::default(),
-            components_request: ReportRequest::default(),
+            components_request: None,
             offers: PerKind::default(),
             queue: None,
             presence: None,
@@ -125,19 +127,19 @@ impl Session {
             announced_requests: None,
             last_reply: LastReply::default(),
             is_known: remembered.is_some(),
-            silence_limit: SILENCE_LIMIT,
+            silence_limit: 0,
             heartbeat_interval: None,
         };
         if let Some(remembered) = remembered {
             session.restore(remembered);
         }
-        session
+        session.with_silence_limit(SILENCE_LIMIT)
     }
 
     /// Sets how long an agent without a heartbeat interval may be silent (AMB-12).
     #[must_use]
     pub fn with_silence_limit(mut self, limit: Duration) -> Self {
-        self.silence_limit = limit;
+        self.silence_limit = limit.as_millis().try_into().unwrap_or(u32::MAX);
         self
     }
 
@@ -274,12 +276,13 @@ impl Session {
     fn silent_at(&self) -> Option<Instant> {
         let presence = self.presence().filter(|presence| presence.end.is_none())?;
         let promises = self.record.capabilities.has(Capability::ReportsHeartbeat);
+        let silence_limit = Duration::from_millis(self.silence_limit.into());
         let limit = match self.heartbeat_interval {
             // An agent continues to poll even if heartbeats are disabled.
-            None | Some(Duration::ZERO) if self.channel() == Some(Channel::Http) => Some(self.silence_limit),
+            None | Some(Duration::ZERO) if self.channel() == Some(Channel::Http) => Some(silence_limit),
             Some(Duration::ZERO) => None,
             Some(interval) => Some(interval.saturating_mul(3)),
-            None => presence.longest_interval().filter(|_| promises).map(|pause| self.silence_limit.max(pause * 3)),
+            None => presence.longest_interval().filter(|_| promises).map(|pause| silence_limit.max(pause * 3)),
         };
         presence.last_seen.checked_add(limit?)
     }

@@ -194,7 +194,9 @@ impl Session {
         self.announced_requests = None;
         self.offers.0.iter_mut().flatten().for_each(|history| history.begin_session());
         self.full_state_request.reconnected();
-        self.components_request.reconnected();
+        if let Some(request) = &mut self.components_request {
+            request.reconnected();
+        }
     }
 
     /// Disconnects the agent from its channel. If there are pending duplicate candidates, one of them is the agent. It

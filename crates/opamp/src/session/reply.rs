@@ -17,7 +17,11 @@ use crate::{
 
 /// Returns the server capabilities for one agent (S2A-06, S2A-08, S2A-09, CSR-12).
 pub(super) fn server_capabilities(requests: CertificateRequests) -> u64 {
-    let reports = [ServerCapabilities::AcceptsStatus, ServerCapabilities::AcceptsEffectiveConfig];
+    let reports = [
+        ServerCapabilities::AcceptsStatus,
+        ServerCapabilities::AcceptsEffectiveConfig,
+        ServerCapabilities::AcceptsPackagesStatus,
+    ];
     let offers = OfferKind::ALL.map(|kind| kind.rules().announced_with);
     let is_served = requests == CertificateRequests::Served;
     let requests = is_served.then_some(ServerCapabilities::AcceptsConnectionSettingsRequest);
@@ -194,8 +198,8 @@ mod tests {
     #[test]
     fn server_announces_exactly_the_supported_capabilities() {
         // S2A-06, S2A-08, S2A-09
-        assert_eq!(server_capabilities(CertificateRequests::NotServed), 0x27);
-        assert_eq!(server_capabilities(CertificateRequests::Served), 0x67, "CSR-12");
+        assert_eq!(server_capabilities(CertificateRequests::NotServed), 0x3f);
+        assert_eq!(server_capabilities(CertificateRequests::Served), 0x7f, "CSR-12");
     }
 
     #[test]

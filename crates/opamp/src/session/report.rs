@@ -1,6 +1,8 @@
 //! Applies the parts of a message to the record, and requests missing parts. Each part replaces the previous one
 //! completely (CMP-03).
 
+use std::sync::Arc;
+
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -11,7 +13,7 @@ use super::{
 use crate::{
     capabilities::CapabilitySet,
     messages::{AgentCapabilities as Capability, AgentToServer, AvailableComponents, ComponentHealth},
-    offers::{OfferKind, history::OfferDelivery, status::HASH_LIMIT},
+    offers::{OfferKind, history::OfferDelivery, packages::PackageReports, status::HASH_LIMIT},
     reports::{self, ComponentsSummary, EffectiveConfigText},
     text::shorten,
     time::Now,
@@ -37,6 +39,7 @@ impl Session {
         }
         self.apply_offer_statuses(&mut message, now, effects);
         self.update_full_state_request(&mut message, order, now);
+        self.apply_packages(&message, effects);
         self.apply_components(message.available_components.as_ref(), effects);
         let record = &mut self.record;
         if let Some(health) = reported_health(&message, record.capabilities) {
@@ -96,7 +99,18 @@ impl Session {
         }
     }
 
-    /// Updates the components. A report with only a hash keeps the count if the hash is unchanged (CMPN-02, CMPN-05).
+    fn apply_packages(&mut self, message: &AgentToServer, effects: &mut Effects) {
+        if !self.record.capabilities.has(Capability::ReportsPackageStatuses) {
+            self.record.packages = None;
+        } else if let Some(statuses) = &message.package_statuses {
+            set(&mut self.record.packages, Some(PackageReports::new(statuses).into()), Changed::Configuration, effects);
+        } else if message.agent_description.is_some() {
+            // An agent without packages may omit the status even from a full report.
+            self.record.packages.get_or_insert_default();
+        }
+    }
+
+    /// Updates the components. A report with only a hash keeps the names if the hash is unchanged (CMPN-02, CMPN-05).
     /// Requests the components if the server knows only their hash and the agent can report them (CMPN-03, CMPN-06).
     fn apply_components(&mut self, reported: Option<&AvailableComponents>, effects: &mut Effects) {
         let summary = &mut self.record.available_components;
@@ -105,15 +119,35 @@ impl Session {
             let hash = if hash.len() <= HASH_LIMIT { hash.to_vec() } else { Sha256::digest(hash).to_vec() };
             let count = (!components.is_empty()).then(|| reports::count_components(components));
             if count.is_some() || !hash.is_empty() && summary.as_ref().is_none_or(|previous| previous.hash != hash) {
-                set(summary, Some(Box::new(ComponentsSummary { hash, count })), Changed::Details, effects);
-                self.components_request.renew();
+                let names = count.map(|_| reports::component_names(components));
+                set(summary, Some(Box::new(ComponentsSummary { hash, count, names })), Changed::Details, effects);
+                self.components_request = None;
             }
         }
-        let is_missing = summary.as_ref().is_some_and(|summary| !summary.hash.is_empty() && summary.count.is_none());
-        if is_missing && self.record.capabilities.has(Capability::ReportsAvailableComponents) {
-            self.components_request.open();
+        if self.lacks_components() {
+            self.components_request.get_or_insert_default().open();
         } else {
-            self.components_request.close();
+            self.components_request = None;
+        }
+    }
+
+    fn lacks_components(&self) -> bool {
+        let summary = self.record.available_components.as_ref();
+        summary.is_some_and(|summary| !summary.hash.is_empty() && summary.names.is_none())
+            && self.record.capabilities.has(Capability::ReportsAvailableComponents)
+    }
+
+    /// Returns whether the agent will probably report its components soon. This ends if the agent ignores the request.
+    #[must_use]
+    pub fn expects_components(&self) -> bool {
+        self.lacks_components() && !self.components_request.as_ref().is_some_and(|request| request.is_ignored())
+    }
+
+    /// Replaces the names of the components with an equal text that other sessions use, too. The hash cannot identify
+    /// the names, because any agent can report the hash of another one (AMB-37).
+    pub fn share_component_names(&mut self, share: impl FnOnce(&str) -> Arc<str>) {
+        if let Some(names) = self.record.available_components.as_mut().and_then(|summary| summary.names.as_mut()) {
+            *names = share(names);
         }
     }
 }

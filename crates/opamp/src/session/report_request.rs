@@ -48,6 +48,11 @@ impl ReportRequest {
         matches!(self, Self::Due { .. })
     }
 
+    /// Returns whether the agent has answered neither the request nor its first repetition.
+    pub(super) fn is_ignored(self) -> bool {
+        matches!(self, Self::Due { tries } | Self::Asked { tries, .. } if tries > 2)
+    }
+
     /// Returns when the next message repeats the request.
     pub(super) fn retry_at(self) -> Option<Instant> {
         if let Self::Asked { retry_at, .. } = self { Some(retry_at) } else { None }

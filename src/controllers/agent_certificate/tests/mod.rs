@@ -161,6 +161,7 @@ fn fleet(certificate: RevisionCertificate) -> FleetEntry {
             .unwrap(),
         effective_config: EffectiveConfigDetail::Hash,
         offering: Offering::Revisions(revisions),
+        history: Vec::new(),
         credentials: None,
     }
 }

@@ -49,6 +49,7 @@ fn snapshot(fleets: &[(&str, &str)]) -> FleetSnapshot {
             enrollment: Enrollment { methods: Some(vec![EnrollmentMethod::Anonymous]), ..Enrollment::default() },
             effective_config: EffectiveConfigDetail::Hash,
             offering: Offering::NoRevision,
+            history: Vec::new(),
             credentials: None,
         })
     });

@@ -32,8 +32,12 @@ type CredentialFault = (ConnectionSettingsReason, String);
 /// Validates every value that these settings refer to.
 #[must_use]
 pub fn validate(settings: &RevisionConnectionSettings, found: &ResolvedReferences) -> CredentialFaults {
-    let fault = |it| check(&it, found).err().map(|(reason, fault)| (reason, format!("{}: {fault}", field_name(&it))));
-    settings.credential_uses().filter_map(fault).collect()
+    settings.credential_uses().filter_map(|it| validate_use(&it, found)).collect()
+}
+
+/// Validates the values of one field.
+pub(crate) fn validate_use(it: &CredentialUse<'_>, found: &ResolvedReferences) -> Option<CredentialFault> {
+    check(it, found).err().map(|(reason, fault)| (reason, format!("{}: {fault}", field_name(it))))
 }
 
 fn field_name(it: &CredentialUse<'_>) -> String {
@@ -81,19 +85,19 @@ fn check_header(value: &[u8]) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the values to store for these settings. `previous` are the values that are stored now.
+/// Returns the values to store for these uses. `previous` are the values that are stored now.
 ///
 /// An invalid or unreadable value does not replace the previous valid one. A deleted value is removed. For a deleted enrollment
 /// token, an empty entry remains that marks it as a token, so that the settings stay valid for agents with an
 /// issued certificate.
 #[must_use]
 pub fn credentials_to_store<'a>(
-    settings: impl IntoIterator<Item = &'a RevisionConnectionSettings>,
+    uses: impl Iterator<Item = CredentialUse<'a>>,
     found: &ResolvedReferences,
     previous: Option<&Credentials>,
 ) -> BTreeMap<SourceReference, Credential> {
     let mut faults: BTreeMap<SourceReference, Vec<ConnectionSettingsReason>> = BTreeMap::new();
-    for it in settings.into_iter().flat_map(RevisionConnectionSettings::credential_uses) {
+    for it in uses {
         let fault = check(&it, found).err().map(|(reason, _)| reason);
         it.references().into_iter().for_each(|reference| faults.entry(reference).or_default().extend(fault));
     }

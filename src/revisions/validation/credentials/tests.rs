@@ -73,7 +73,7 @@ fn faults(found: &ResolvedReferences) -> Vec<(ConnectionSettingsReason, String)>
 #[test]
 fn accepts_valid_credentials() {
     assert_eq!(faults(&good()), []);
-    assert_eq!(credentials_to_store([&settings()], &good(), None).len(), 5);
+    assert_eq!(credentials_to_store(settings().credential_uses(), &good(), None).len(), 5);
 }
 
 #[test]
@@ -151,13 +151,13 @@ fn a_self_signed_certificate_needs_no_ca() {
     found.insert(reference("client", "tls.key"), Ok(value(pair.key)));
     found.insert(reference("client", "ca.crt"), Err(UnresolvedReference::Key));
     assert_eq!(faults(&found), []);
-    let kept = credentials_to_store([&settings()], &found, None);
+    let kept = credentials_to_store(settings().credential_uses(), &found, None);
     assert!(!kept.contains_key(&reference("client", "ca.crt")) && kept.contains_key(&reference("client", "tls.key")));
 }
 
 fn kept(found: &ResolvedReferences, previous: &ResolvedReferences) -> BTreeMap<SourceReference, Credential> {
     let values = previous.iter().filter_map(|(reference, found)| Some((reference.clone(), found.clone().ok()?)));
-    credentials_to_store([&settings()], found, Some(&Credentials::new("uid", &values.collect())))
+    credentials_to_store(settings().credential_uses(), found, Some(&Credentials::new("uid", &values.collect())))
 }
 
 #[test]

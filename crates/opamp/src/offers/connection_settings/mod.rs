@@ -33,6 +33,7 @@ pub(super) const RULES: OfferRules = OfferRules {
     accepted_with: &[Capability::AcceptsOpAmpConnectionSettings],
     reported_with: Capability::ReportsConnectionSettingsStatus,
     delivery: OfferDelivery::Once,
+    reports_progress: false,
     status: |message| {
         let status = message.connection_settings_status.as_mut()?;
         Some((&status.last_connection_settings_hash, status.status, &mut status.error_message))

@@ -42,7 +42,7 @@ pub(super) const HTTP: Channel = Channel::Http;
 pub(super) const FULL_STATE: u64 = 1;
 pub(super) const COMPONENTS: u64 = 2;
 /// The server's capabilities without certificate requests.
-pub(super) const SERVER_CAPABILITIES: u64 = 0x27;
+pub(super) const SERVER_CAPABILITIES: u64 = 0x3f;
 /// Accepts connection settings but never reports their status, like the collector's supervisor.
 pub(super) const ACCEPTS_SETTINGS: u64 = CAPABLE | Capability::AcceptsOpAmpConnectionSettings as u64;
 /// Accepts connection settings and reports their status.

@@ -107,7 +107,7 @@ fn partial_first_message_requests_full_state() {
         ("health promised and there", say(0).capable(status | health).named("a").health(""), 0),
         ("effective configuration missing", say(0).capable(5).named("a"), FULL_STATE),
         ("status of the configuration missing", say(0).capable(0x1001).named("a"), FULL_STATE),
-        ("package statuses, which are not accepted here", say(0).capable(0x11).named("a"), 0),
+        ("package statuses missing", say(0).capable(0x11).named("a"), FULL_STATE),
         ("everything", full(0), 0),
     ] {
         let mut harness = SessionHarness::new();
@@ -340,13 +340,13 @@ fn requests_no_components_from_agents_that_do_not_report_them() {
 }
 
 #[test]
-fn restored_component_count_prevents_a_component_request() {
+fn restored_component_count_stays_while_the_server_requests_the_names() {
     // CMPN-04
-    let available_components = Some(ComponentsSummary { hash: b"h".to_vec(), count: Some(87) }.into());
+    let available_components = Some(ComponentsSummary { hash: b"h".to_vec(), count: Some(87), names: None }.into());
     let remembered = RestoredState { available_components, ..RestoredState::default() };
     let mut harness = SessionHarness::with(Session::new(uid(), Some(remembered)));
     let first = full(1).capable(CAPABLE | Capability::ReportsAvailableComponents as u64).components(b"h", &[]);
-    assert_eq!(harness.receive(HTTP, first).flags, 0);
+    assert_eq!(harness.receive(HTTP, first).flags, COMPONENTS);
     assert_eq!(harness.session.record().available_components.as_ref().unwrap().count, Some(87));
 }
 

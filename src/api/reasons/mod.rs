@@ -110,6 +110,14 @@ readiness_reasons! {
         ConnectionSettingsNotFound is Reconciling => "Create the ConnectionSettings, or remove `spec.connectionSettings`.",
         /// The fleet refers to ConnectionSettings that are not Ready.
         ConnectionSettingsNotReady is Reconciling => "See the conditions of those ConnectionSettings.",
+        /// The fleet refers to an AgentPackage that does not exist in its
+        /// namespace.
+        PackageNotFound is Reconciling => "Create the AgentPackage, or remove its name from `spec.packages`.",
+        /// The fleet refers to an AgentPackage that is not Ready.
+        PackageNotReady is Reconciling => "See the conditions of that AgentPackage.",
+        /// Two AgentPackages of the fleet have the same package name, or both
+        /// have the type TopLevel.
+        PackageClash is Stalled => "Remove one of them from `spec.packages`, or change its `packageName` or `type`.",
         /// A member could get two files with the same name: two entries of
         /// `spec.remoteConfigs` contain such a file, and their selectors do not
         /// exclude each other on a key.
@@ -196,6 +204,22 @@ readiness_reasons! {
         /// characters, a certificate that is not in PEM format, or a key that
         /// does not belong to its certificate. The message says which.
         InvalidReference is Reconciling => "Correct the value. The operator notices the change by itself.",
+    }
+}
+
+readiness_reasons! {
+    /// Why an `AgentPackage` is ready or not.
+    ///
+    /// If there is a problem, fleets still offer their last valid revision.
+    PackageReason {
+        /// Everything that the package refers to exists. The fleets show whether
+        /// their members have installed it.
+        Valid is Ready => "",
+        /// A header or signature refers to a value that is missing, unreadable
+        /// or invalid. The message says which.
+        ReferenceNotUsable is Reconciling => "Create or correct the value. The operator notices the change by itself.",
+        /// The hash or the signature of an artifact cannot be decoded.
+        InvalidArtifact is Stalled => "Correct the field in the message.",
     }
 }
 
@@ -320,6 +344,11 @@ agent_reasons! {
         /// A template failed for this agent's attributes. The agent keeps its
         /// configuration; other members are not affected.
         TemplateFailed is ConfigApplied False => "Correct the template, or make the agent report the attribute in the message.",
+        /// The configuration needs a component that the agent does not have.
+        /// The operator does not send it, and the agent keeps its configuration.
+        ComponentMissing is ConfigApplied False => "Correct the name of the component, or install a collector that contains it.",
+        /// The agent gets the configuration after it has installed its packages.
+        WaitingForPackages is ConfigApplied False => "See the condition `PackagesInstalled`.",
         /// The agent waits for a user's approval, so it gets no offers.
         NotAccepted is ConfigApplied Unknown => "",
         /// The fleet has no revision yet, or the rollout of its first revision
@@ -332,6 +361,26 @@ agent_reasons! {
         /// The agent accepts remote configuration, but does not report the
         /// result.
         ReportUnsupported is ConfigApplied Unknown => "If it can, enable the capability ReportsRemoteConfig in the agent.",
+        /// The agent has all packages of its revision.
+        Installed is PackagesInstalled True => "",
+        /// The agent has not started to install a package.
+        InstallPending is PackagesInstalled False => "",
+        /// The agent is downloading a package: `status.packages`.
+        Downloading is PackagesInstalled False => "",
+        /// The agent is installing a package.
+        Installing is PackagesInstalled False => "",
+        /// The agent failed to install a package. The operator does not offer
+        /// the same packages again by itself.
+        InstallFailed is PackagesInstalled False => "Correct the AgentPackage. If it was not the cause, set `spec.reoffer.requestedAt` to the current time.",
+        /// No artifact of a package selects the agent. It gets no packages,
+        /// because it would delete the missing one.
+        NoArtifact is PackagesInstalled False => "Add an artifact whose selector matches `status.attributes`.",
+        /// The agent returns to an older revision. It gets the packages after
+        /// it has applied the configuration.
+        WaitingForConfig is PackagesInstalled False => "See the condition `ConfigApplied`.",
+        /// The agent does not accept packages, or does not report the result.
+        /// It gets its configuration at once.
+        PackagesUnsupported is PackagesInstalled Unknown => "If it can, enable the capabilities AcceptsPackages and ReportsPackageStatuses in the agent.",
         /// The agent has a valid certificate: `status.certificate`.
         CertificateValid is CertificateIssued True => "",
         /// The certificate is being issued, or waits for the issuer.
@@ -380,103 +429,4 @@ pub fn agent_ready(findings: &[(AgentReason, String)]) -> DesiredCondition {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn declarations() -> Vec<ReasonDeclaration> {
-        let fleet = FleetReason::ALL.iter().map(|reason| reason.declaration());
-        let remote_config = RemoteConfigReason::ALL.iter().map(|reason| reason.declaration());
-        let agent = AgentReason::ALL.iter().map(|reason| reason.declaration());
-        let settings = ConnectionSettingsReason::ALL.iter().map(|reason| reason.declaration());
-        fleet.chain(remote_config).chain(settings).chain(agent).collect()
-    }
-
-    #[test]
-    fn every_condition_reason_has_a_meaning_that_ends_in_a_full_stop() {
-        for ReasonDeclaration { name: word, meaning, remedy } in declarations() {
-            assert!(word.len() <= 128, "{word}: events refuse longer reasons");
-            assert!(meaning.ends_with('.'), "{word}: {meaning}");
-            assert!(remedy.is_empty() || remedy.ends_with('.'), "{word}: {remedy}");
-        }
-    }
-
-    #[test]
-    fn every_reason_that_prevents_readiness_has_a_remedy() {
-        let fleet = FleetReason::ALL.iter().map(|reason| (reason.readiness(), reason.declaration()));
-        let remote_config = RemoteConfigReason::ALL.iter().map(|reason| (reason.readiness(), reason.declaration()));
-        for (readiness, declaration) in fleet.chain(remote_config) {
-            assert_eq!(declaration.remedy.is_empty(), readiness == ResourceReadiness::Ready, "{}", declaration.name);
-        }
-    }
-
-    fn summary(findings: &[DesiredCondition]) -> Vec<(&str, &str, &str)> {
-        findings.iter().map(|f| (f.condition.as_str(), f.status.as_str(), f.reason)).collect()
-    }
-
-    #[test]
-    fn sets_reconciling_and_stalled_only_with_a_matching_reason() {
-        use FleetReason::{Completed, FileNameClash, ObjectLimitReached, RemoteConfigNotFound};
-        for (case, reasons, expected) in [
-            ("nothing known", vec![], vec![]),
-            ("no fault", vec![Completed], vec![("Ready", "True", "Completed")]),
-            (
-                "the author must act",
-                vec![FileNameClash],
-                vec![("Ready", "False", "FileNameClash"), ("Stalled", "True", "FileNameClash")],
-            ),
-            (
-                "it may still come",
-                vec![Completed, RemoteConfigNotFound],
-                vec![("Ready", "False", "RemoteConfigNotFound"), ("Reconciling", "True", "RemoteConfigNotFound")],
-            ),
-            ("an admin must act", vec![ObjectLimitReached], vec![("Ready", "False", "ObjectLimitReached")]),
-            (
-                "both",
-                vec![FileNameClash, RemoteConfigNotFound],
-                vec![
-                    ("Ready", "False", "FileNameClash"),
-                    ("Reconciling", "True", "RemoteConfigNotFound"),
-                    ("Stalled", "True", "FileNameClash"),
-                ],
-            ),
-        ] {
-            let reasons: Vec<_> = reasons.into_iter().map(|reason| (reason, String::new())).collect();
-            assert_eq!(summary(&readiness_conditions(&reasons)), expected, "{case}");
-        }
-    }
-
-    #[test]
-    fn agent_is_ready_unless_another_condition_prevents_it() {
-        use AgentReason::{
-            Applied, Applying, FleetSelects, HealthUnsupported, NoFleetSelects, NoRevision, NotMatched, ReplicaGone,
-            ReportedUnhealthy, SessionOpen, Unsupported,
-        };
-        for (case, reasons, verdict, reason) in [
-            ("no fault", vec![FleetSelects, SessionOpen, Applied], ConditionStatus::True, "AsDesired"),
-            (
-                "cannot tell its health",
-                vec![SessionOpen, HealthUnsupported, Applied],
-                ConditionStatus::True,
-                "AsDesired",
-            ),
-            ("takes no configuration", vec![SessionOpen, Unsupported], ConditionStatus::True, "AsDesired"),
-            ("its replica is gone", vec![FleetSelects, ReplicaGone, Applied], ConditionStatus::Unknown, "ReplicaGone"),
-            (
-                "the first obstacle counts",
-                vec![ReportedUnhealthy, Applying],
-                ConditionStatus::False,
-                "ReportedUnhealthy",
-            ),
-            ("no fleet", vec![NoFleetSelects, SessionOpen, NotMatched], ConditionStatus::False, "NoFleetSelects"),
-            ("no revision", vec![FleetSelects, SessionOpen, NoRevision], ConditionStatus::Unknown, "NoRevision"),
-        ] {
-            let findings: Vec<_> = reasons.into_iter().map(|reason| (reason, "why".to_owned())).collect();
-            let ready = agent_ready(&findings);
-            assert_eq!(
-                (ready.condition, ready.status, ready.reason),
-                (ConditionType::Ready, verdict, reason),
-                "{case}"
-            );
-        }
-    }
-}
+mod tests;

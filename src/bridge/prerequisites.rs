@@ -1,0 +1,143 @@
+//! Withholds a configuration until the agent can run it: the agent must have its packages, and all components.
+//!
+//! A rollback reverses the order of packages and configuration, so that new files never run with an old executable.
+
+use std::sync::Arc;
+
+use opamp::{
+    messages::AgentCapabilities as Capability,
+    offers::{EncodedOffer, OfferHash, OfferKind, OfferState, packages::PackageSet},
+    reports::Attributes,
+    session::Session,
+};
+
+use super::inputs::AgentInputs;
+use crate::{
+    agent_status::{
+        agent_summary::AgentSummary,
+        agent_view::{PackagesView, PrerequisitesView},
+        conditions::offer_result,
+        packages::packages_installed,
+    },
+    api::{condition::ConditionStatus, reasons::AgentReason},
+    fleets::{
+        FleetEntry, LoadedRevision,
+        offers::packages::{PackagesError, package_set},
+    },
+    revisions::revision::SecretContent,
+};
+
+/// What an agent gets besides its configuration, or instead of it.
+#[derive(Default)]
+pub struct OfferPrerequisites {
+    /// The packages that the agent is offered now.
+    pub packages: Option<Arc<EncodedOffer>>,
+    pub view: PrerequisitesView,
+}
+
+/// An agent with the revision that it should run.
+pub struct AssignedAgent<'a> {
+    pub session: &'a Session,
+    pub attributes: &'a Attributes,
+    pub object: Option<&'a AgentSummary>,
+    pub fleet: &'a FleetEntry,
+    pub revision: &'a LoadedRevision,
+    /// The hash of the revision's configuration for this agent.
+    pub config: Option<OfferHash>,
+}
+
+impl AssignedAgent<'_> {
+    /// Decides what the agent gets now.
+    pub fn prerequisites(&self, inputs: &AgentInputs<'_>) -> OfferPrerequisites {
+        let (mut offer, mut packages) = self.packages(inputs);
+        let record = self.session.record();
+        let config = self.config.filter(|_| record.capabilities.has(Capability::AcceptsRemoteConfig));
+        let result = config.map(|hash| offer_result(record, hash.as_bytes()).0);
+        let is_needed = result.is_some_and(|result| result != AgentReason::Applied);
+        let mut config = is_needed.then(|| self.missing_component()).flatten();
+        let lacks_packages = match &packages {
+            PackagesView::Nothing => false,
+            PackagesView::Undetermined => true,
+            PackagesView::Known(reason, _) => reason.verdict() == ConditionStatus::False,
+        };
+        // If the newer executable cannot run the older files, the packages must not wait for them.
+        let can_apply = matches!(result, Some(AgentReason::Pending | AgentReason::Applying))
+            && !matches!(config, Some((AgentReason::ComponentMissing, _)));
+        if lacks_packages && can_apply && self.is_rolling_back() {
+            let message = "the agent gets the older packages after it has applied the older configuration";
+            (offer, packages) = (None, PackagesView::Known(AgentReason::WaitingForConfig, message.into()));
+        } else if lacks_packages && is_needed {
+            let message = "the agent gets the configuration after it has installed its packages";
+            config = Some((AgentReason::WaitingForPackages, message.into()));
+        }
+        let offer = offer.map(|offer| inputs.shared_offers.share(Arc::new(offer)));
+        OfferPrerequisites { packages: offer, view: PrerequisitesView { config, packages } }
+    }
+
+    fn packages(&self, inputs: &AgentInputs<'_>) -> (Option<EncodedOffer>, PackagesView) {
+        let record = self.session.record();
+        let may_send_secrets = inputs.fleets.policy().secrets == SecretContent::Offered;
+        let credentials = self.fleet.credentials.as_deref().filter(|_| may_send_secrets);
+        let (offer, (reason, message)) = match package_set(self.revision.packages(), self.attributes, credentials) {
+            Ok(None) => return (None, PackagesView::Nothing),
+            _ if !record.capabilities.has(Capability::AcceptsPackages) => {
+                (None, (AgentReason::PackagesUnsupported, "the agent does not accept packages".into()))
+            }
+            Err(error @ PackagesError::NoArtifact(_)) => (None, (AgentReason::NoArtifact, error.to_string())),
+            Err(error @ PackagesError::Header(..)) => (None, (AgentReason::InstallPending, error.to_string())),
+            Ok(Some(set)) if !record.capabilities.has(Capability::ReportsPackageStatuses) => {
+                (Some(set.offer), (AgentReason::PackagesUnsupported, "the agent does not report the result".into()))
+            }
+            Ok(Some(_)) if record.packages.is_none() && self.revision_in_status() == Some(&self.short_hash()) => {
+                return (None, PackagesView::Undetermined);
+            }
+            Ok(Some(set)) => {
+                let attempt = self.fleet.attempt_of(&self.short_hash()).map(|attempt| attempt.started_at);
+                let condition = packages_installed(&set, record, attempt);
+                (self.may_offer(&set).then_some(set.offer), condition)
+            }
+        };
+        (offer, PackagesView::Known(reason, message))
+    }
+
+    /// Returns false until the agent has reported its packages, because the set may have failed before this process
+    /// started. Also returns false if a failed upgrade has left the agent with this set: opamp-go would not answer.
+    fn may_offer(&self, set: &PackageSet) -> bool {
+        let record = self.session.record();
+        let state = record.offers[OfferKind::Packages].report.as_ref().map(|report| report.state);
+        record.packages.as_ref().is_some_and(|reports| state != Some(OfferState::Failed) || !set.is_installed(reports))
+    }
+
+    /// Returns whether the agent comes from a newer revision. Once the status shows the older revision, the reason
+    /// `WaitingForConfig` preserves this for all replicas.
+    fn is_rolling_back(&self) -> bool {
+        let (Some(from), to) = (self.revision_in_status(), self.short_hash()) else { return false };
+        let is_waiting = self.object.is_some_and(|object| object.packages == Some(AgentReason::WaitingForConfig));
+        if from == to { is_waiting } else { self.fleet.is_rollback(from, &to) }
+    }
+
+    fn revision_in_status(&self) -> Option<&str> {
+        Some(&self.object?.revision.as_ref()?.hash)
+    }
+
+    fn short_hash(&self) -> String {
+        self.revision.hash().short()
+    }
+
+    /// Returns why the configuration must wait, if the agent lacks one of its components or may do so.
+    fn missing_component(&self) -> Option<(AgentReason, String)> {
+        let record = self.session.record();
+        let reports = record.capabilities.has(Capability::ReportsAvailableComponents);
+        let available = record.available_components.as_ref().filter(|_| reports)?;
+        let required = self.revision.required_components(&self.session.uid(), self.attributes);
+        if !required.is_empty() && self.session.expects_components() {
+            return Some((AgentReason::Pending, "the agent has not reported its components yet".into()));
+        }
+        let names = available.names.as_ref()?;
+        let missing = required.iter().find(|component| component.is_missing_from(names))?.describe();
+        let build: Vec<_> =
+            ["service.name", "service.version"].iter().filter_map(|key| self.attributes.get(key)).collect();
+        let message = format!("{missing} is not built into this collector ({})", build.join(" "));
+        Some((AgentReason::ComponentMissing, self.fleet.redact(&message).into_owned()))
+    }
+}

@@ -1,0 +1,84 @@
+//! Configurations that need components which an agent may lack.
+
+use std::{sync::Arc, time::Duration};
+
+use opamp::messages::{AgentCapabilities as Capability, AgentToServer, AvailableComponents, ComponentDetails};
+
+use super::{
+    bench::{Agent, Replica, Socket, advance, fleet, offered},
+    fleets::with_file,
+};
+use crate::{
+    api::{
+        condition::{ConditionType, find},
+        remote_config::{ConfigFormat, TemplateMode},
+    },
+    revisions::revision::ContentOrigin,
+};
+
+fn offering(text: &str, template: TemplateMode) -> Replica {
+    let mut revision = with_file(text, ContentOrigin::Inline);
+    (revision.entries[0].format, revision.entries[0].template) = (ConfigFormat::OpenTelemetryCollector, template);
+    Replica::alone(vec![fleet("telemetry", "edge").giving_revision(revision)])
+}
+
+/// Connects an agent that reports only the hash of its components.
+fn connect(replica: &Replica) -> (Socket, Agent) {
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    agent.capabilities |= Capability::ReportsAvailableComponents as u64;
+    agent.attributes.insert("service.version".into(), "0.149.0".into());
+    let available_components = Some(AvailableComponents { hash: "same".into(), ..Default::default() });
+    let reply = socket.send_one(&AgentToServer { available_components, ..agent.report() });
+    assert_eq!((reply.flags, offered(&reply)), (2, None), "the configuration waits for the components");
+    (socket, agent)
+}
+
+fn with_exporter(agent: &mut Agent, name: &str) -> AgentToServer {
+    let sub_component_map = [(name.into(), ComponentDetails::default())].into();
+    let components = [("exporters".into(), ComponentDetails { sub_component_map, metadata: vec![] })].into();
+    let available_components = Some(AvailableComponents { components, hash: "same".into() });
+    AgentToServer { available_components, ..agent.heartbeat() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn configuration_is_withheld_until_the_agent_has_its_components() {
+    for (text, template) in
+        [("exporters: {nosuch: {}}", TemplateMode::Disabled), ("exporters:\n  no{{ 'such' }}: {}", TemplateMode::Jinja)]
+    {
+        let replica = offering(text, template);
+        let (socket, mut agent) = connect(&replica);
+        assert_eq!(offered(&socket.send_one(&with_exporter(&mut agent, "debug"))), None);
+        replica.settled().await;
+        assert_eq!(replica.condition(agent.uid, ConditionType::ConfigApplied), "False, ComponentMissing");
+        assert_eq!(
+            find(&replica.status(agent.uid).conditions, ConditionType::ConfigApplied).unwrap().message,
+            "exporter nosuch is not built into this collector (otelcol 0.149.0)"
+        );
+        assert!(offered(&socket.send_one(&with_exporter(&mut agent, "nosuch"))).is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn agents_share_equal_names_but_cannot_change_those_of_others() {
+    // CMPN-04, AMB-37
+    let replica = offering("exporters: {debug: {}}", TemplateMode::Disabled);
+    let [_, first, second] = ["forged", "debug", "debug"].map(|name| {
+        let (socket, mut agent) = connect(&replica);
+        assert_eq!(offered(&socket.send_one(&with_exporter(&mut agent, name))).is_some(), name == "debug");
+        let record = replica.bridge.sessions.inspect(agent.uid, |state| state.session.record().clone());
+        record.unwrap().available_components.unwrap().names.unwrap()
+    });
+    assert!(Arc::ptr_eq(&first, &second));
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_never_reports_its_components_gets_the_configuration_within_7_minutes() {
+    let replica = offering("exporters: {debug: {}}", TemplateMode::Disabled);
+    let (socket, mut agent) = connect(&replica);
+    let mut offers = Vec::new();
+    for _ in 0..14 {
+        advance(Duration::from_secs(30)).await;
+        offers.extend(offered(&socket.send_one(&agent.heartbeat())));
+    }
+    assert!(!offers.is_empty());
+}

@@ -1,0 +1,31 @@
+//! The controller of AgentPackages: validates a package and the values that it refers to, and writes the status.
+
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use kube::ResourceExt as _;
+
+use super::{
+    context::LeaderContext, inputs::InputSnapshot, runtime::ReconcileResult, status_update::plan_input_status,
+};
+use crate::{
+    api::{agent_package::AgentPackage, reasons::PackageReason},
+    revisions::packages::RevisionPackage,
+};
+
+/// Runs the controller until the future is dropped.
+pub async fn run(context: &Arc<LeaderContext>) {
+    context.packages.run(context.fleets.named_objects::<AgentPackage>(), reconcile, context).await;
+}
+
+async fn reconcile(package: Arc<AgentPackage>, context: Arc<LeaderContext>) -> ReconcileResult {
+    let mut inputs = InputSnapshot::new(&*package, &context.sources);
+    inputs.add_references(&*package);
+    let fleets = inputs.track_fleets::<AgentPackage>(&context.fleets.store);
+    let fleets: Vec<String> = fleets.iter().map(|fleet| fleet.name_any()).collect();
+    let validated = Arc::clone(&package);
+    let fault = context.packages.compute(&inputs, move |found| RevisionPackage::new(&validated, found).err()).await?;
+    let reason = Option::clone(&fault).unwrap_or((PackageReason::Valid, String::new()));
+    let update = plan_input_status(&package.metadata, package.status.as_ref(), &[reason], &fleets, Timestamp::now());
+    context.packages.apply(&package, update, &context.replica).await
+}

@@ -1,0 +1,202 @@
+//! The packages of a fleet, as stored in a revision. Like connection settings, they contain only references to the
+//! header values from Secrets.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use kube::ResourceExt as _;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    base64_text,
+    connection_settings::{CredentialUse, RevisionHeader, SourceReference, headers},
+    references::{ResolvedReferences, lookup},
+    validation::credentials::validate_use,
+};
+use crate::api::{
+    agent_package::{AgentPackage, AgentPackageSpec, AgentPackageType, PackageArtifact, PackageReference},
+    reasons::{FleetReason, PackageReason},
+    selector::AttributeSelector,
+};
+
+/// A validated `AgentPackage`.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RevisionPackage {
+    /// The name of the `AgentPackage`.
+    pub name: String,
+    /// The key of the package in an offer.
+    pub package_name: String,
+    /// The role of the package.
+    pub package_type: AgentPackageType,
+    /// The offered version.
+    pub version: String,
+    /// The files. An agent gets the first one that selects it.
+    pub artifacts: Vec<RevisionArtifact>,
+}
+
+/// The file of a package for one platform.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct RevisionArtifact {
+    /// Selects the agents that get the file.
+    pub selector: AttributeSelector,
+    /// Where agents download the file.
+    pub url: String,
+    /// The 32 bytes of the file's SHA-256 (AMB-35).
+    #[serde(with = "base64_text")]
+    pub sha256: Bytes,
+    /// The signature. Empty if there is none.
+    #[serde(with = "base64_text")]
+    pub signature: Bytes,
+    /// The headers of the download request.
+    pub headers: Vec<RevisionHeader>,
+}
+
+/// Why a package is invalid, as the reason and message of a condition.
+pub type PackageFault = (PackageReason, String);
+
+impl RevisionPackage {
+    /// Validates a package and the values that it refers to.
+    pub fn new(package: &AgentPackage, found: &ResolvedReferences) -> Result<Self, PackageFault> {
+        let AgentPackageSpec { package_name, package_type, version, artifacts } = &package.spec;
+        let artifacts = artifacts.iter().enumerate().map(|(index, artifact)| {
+            RevisionArtifact::new(artifact, found)
+                .map_err(|(reason, why)| (reason, format!("artifacts[{index}]: {why}")))
+        });
+        Ok(Self {
+            name: package.name_any(),
+            package_name: package_name.clone().unwrap_or_else(|| package.name_any()),
+            package_type: *package_type,
+            version: version.clone(),
+            artifacts: artifacts.collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Returns the headers whose values are in Secrets.
+    pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
+        self.artifacts.iter().flat_map(|artifact| &artifact.headers).filter_map(RevisionHeader::credential_use)
+    }
+
+    /// Returns the references to the values of these headers.
+    pub fn references(&self) -> impl Iterator<Item = SourceReference> {
+        self.credential_uses().flat_map(|it| it.references())
+    }
+
+    /// Returns why a fleet cannot have both packages (PKG-03).
+    fn clash_with(&self, other: &Self) -> Option<String> {
+        let shared = if self.package_name == other.package_name {
+            format!("the package name {:?}", self.package_name)
+        } else if [self.package_type, other.package_type] == [AgentPackageType::TopLevel; 2] {
+            "the type TopLevel".into()
+        } else {
+            return None;
+        };
+        Some(format!("AgentPackages {} and {} both have {shared}; a fleet can have only one", self.name, other.name))
+    }
+}
+
+impl RevisionArtifact {
+    fn new(artifact: &PackageArtifact, found: &ResolvedReferences) -> Result<Self, PackageFault> {
+        let invalid = |why: &str| (PackageReason::InvalidArtifact, why.to_owned());
+        let sha256 = parse_sha256(&artifact.sha256).ok_or_else(|| invalid("sha256 must be 64 hex digits"))?;
+        let signature = if let Some(reference) = signature_reference(artifact) {
+            let unusable = |why| (PackageReason::ReferenceNotUsable, format!("signatureFrom: {why}"));
+            lookup(&reference, found).map_err(|error| unusable(error.describe(&reference)))?.value
+        } else {
+            let text = artifact.signature.as_deref().unwrap_or_default();
+            STANDARD.decode(text).map_err(|_| invalid("signature must be base64"))?.into()
+        };
+        let headers = headers(&artifact.headers).map_err(|why| invalid(&why))?;
+        if let Some((_, why)) = headers.iter().find_map(|header| validate_use(&header.credential_use()?, found)) {
+            return Err((PackageReason::ReferenceNotUsable, why));
+        }
+        let selector = artifact.selector.clone().unwrap_or_default();
+        Ok(Self { selector, url: artifact.url.clone(), sha256, signature, headers })
+    }
+}
+
+fn parse_sha256(hex: &str) -> Option<Bytes> {
+    let digits: Vec<u32> = hex.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
+    let digits: [u32; 64] = digits.try_into().ok()?;
+    digits.chunks_exact(2).map(|pair| u8::try_from(pair[0] * 16 + pair[1]).ok()).collect()
+}
+
+fn signature_reference(artifact: &PackageArtifact) -> Option<SourceReference> {
+    let source = artifact.signature_from.as_ref()?;
+    SourceReference::of(source.config_map_key_ref.as_ref(), source.secret_key_ref.as_ref())
+}
+
+/// Returns the references of all headers and signatures.
+pub(super) fn package_references(spec: &AgentPackageSpec) -> BTreeSet<SourceReference> {
+    let headers = spec.artifacts.iter().flat_map(|artifact| &artifact.headers);
+    let values = headers.filter_map(|it| SourceReference::of(None, Some(&it.value_from.as_ref()?.secret_key_ref)));
+    values.chain(spec.artifacts.iter().filter_map(signature_reference)).collect()
+}
+
+/// Returns all packages of a fleet, or the first fault.
+pub(super) fn compile_packages(
+    named: &[PackageReference],
+    objects: &BTreeMap<String, Arc<AgentPackage>>,
+    found: &ResolvedReferences,
+) -> Result<Vec<RevisionPackage>, (FleetReason, String)> {
+    let mut packages: Vec<RevisionPackage> = Vec::new();
+    for PackageReference { name } in named {
+        let missing = || (FleetReason::PackageNotFound, format!("AgentPackage {name} does not exist"));
+        let package = RevisionPackage::new(objects.get(name).ok_or_else(missing)?, found)
+            .map_err(|(_, why)| (FleetReason::PackageNotReady, format!("AgentPackage {name}: {why}")))?;
+        if let Some(message) = packages.iter().find_map(|earlier| earlier.clash_with(&package)) {
+            return Err((FleetReason::PackageClash, message));
+        }
+        packages.push(package);
+    }
+    Ok(packages)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::revisions::credentials::Credential;
+
+    /// Compiles a valid TopLevel package and an Addon in which one field is replaced.
+    fn compile(parent: &str, field: &str, value: Value) -> Result<Vec<RevisionPackage>, (FleetReason, String)> {
+        let first = json!({"version": "1", "artifacts": [{"url": "https://host/a.tgz", "sha256": "aB".repeat(32)}]});
+        let mut second = first.clone();
+        second["type"] = json!("Addon");
+        second.pointer_mut(parent).unwrap()[field] = value;
+        let objects = [("otelcol", first), ("rules", second)].map(|(name, spec)| {
+            (name.to_owned(), Arc::new(AgentPackage::new(name, serde_json::from_value(spec).unwrap())))
+        });
+        let named = objects.clone().map(|(name, _)| PackageReference { name });
+        let found = [(SourceReference::secret("store", "signature"), Ok(Credential::new("signed\n".into(), None)))];
+        compile_packages(&named, &objects.into(), &found.into())
+    }
+
+    #[test]
+    fn rejects_equal_names_a_second_top_level_package_and_invalid_artifacts() {
+        use FleetReason::{PackageClash, PackageNotReady};
+        let header = json!([{"name": "X-Key", "valueFrom": {"secretKeyRef": {"name": "gone", "key": "key"}}}]);
+        for (parent, field, value, reason, part) in [
+            ("", "packageName", json!("otelcol"), PackageClash, "otelcol and rules both have the package name"),
+            ("", "type", json!("TopLevel"), PackageClash, "both have the type TopLevel"),
+            ("/artifacts/0", "sha256", json!("ab".repeat(31)), PackageNotReady, "rules: artifacts[0]: sha256"),
+            ("/artifacts/0", "sha256", json!("+a".repeat(32)), PackageNotReady, "64 hex digits"),
+            ("/artifacts/0", "signature", json!("a"), PackageNotReady, "must be base64"),
+            ("/artifacts/0", "headers", header, PackageNotReady, "header X-Key: Secret gone does not exist"),
+        ] {
+            let fault = compile(parent, field, value).unwrap_err();
+            assert!(fault.0 == reason && fault.1.contains(part), "{field}: {fault:?}");
+        }
+    }
+
+    #[test]
+    fn signature_from_a_reference_stays_unchanged() {
+        let source = json!({"secretKeyRef": {"name": "store", "key": "signature"}});
+        assert_eq!(compile("/artifacts/0", "signatureFrom", source).unwrap()[1].artifacts[0].signature, "signed\n");
+    }
+}
