@@ -205,7 +205,7 @@ spec:
                       type: string
                     signatureFrom:
                       description: |-
-                        The key of a ConfigMap or Secret that contains the signature. Agents get
+                        The key of a ConfigMap that contains the signature. Agents get
                         its bytes unchanged, and a change creates a revision.
                       properties:
                         configMapKeyRef:
@@ -231,38 +231,9 @@ spec:
                           - key
                           - name
                           type: object
-                        secretKeyRef:
-                          description: |-
-                            A key of a Secret in this namespace. Agents get its content as a part of
-                            their configuration. The operator offers it only over TLS, unless it is
-                            started with `--plaintext-secrets`; otherwise the fleet is
-                            `Stalled, SecretsNeedTls`. The content never appears in a status, an
-                            event or a log.
-                          properties:
-                            key:
-                              description: The key in the object's data, of 1 to 253 characters.
-                              maxLength: 253
-                              minLength: 1
-                              type: string
-                              x-kubernetes-validations:
-                              - message: "key: must be a data key of letters, digits, '-', '_' and '.'"
-                                rule: self.matches('^[A-Za-z0-9._-]+$')
-                            name:
-                              description: The name of the object, of 1 to 253 characters.
-                              maxLength: 253
-                              minLength: 1
-                              type: string
-                              x-kubernetes-validations:
-                              - message: "name: must be an object's name of lower case letters, digits, '-' and '.'"
-                                rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
-                          required:
-                          - key
-                          - name
-                          type: object
+                      required:
+                      - configMapKeyRef
                       type: object
-                      x-kubernetes-validations:
-                      - message: exactly one of configMapKeyRef and secretKeyRef must be set
-                        rule: has(self.configMapKeyRef) != has(self.secretKeyRef)
                     url:
                       description: |-
                         Where agents download the file: an `http` or `https` URL of at most 2048

@@ -31,7 +31,15 @@ pub fn packages_installed(set: &PackageSet, record: &AgentRecord, attempt: Optio
     });
     // Work in progress comes first, because the agent may still retry a package that failed with an earlier URL.
     let rank = |reason| (reason == AgentReason::InstallPending, reason == AgentReason::InstallFailed);
-    let Some(first) = missing.min_by_key(|(reason, _)| rank(*reason)) else {
+    let has_surplus = record.packages.as_ref().is_some_and(|reports| {
+        reports
+            .0
+            .iter()
+            .any(|it| it.offered_hash.and(it.installed_hash).is_some() && !set.hashes.contains_key(&it.name))
+    });
+    let removal = (has_surplus && answer.is_none_or(|report| !report.error.is_empty()))
+        .then(|| (AgentReason::InstallPending, "the agent has not deleted a removed package yet".to_owned()));
+    let Some(first) = missing.min_by_key(|(reason, _)| rank(*reason)).or(removal) else {
         return (AgentReason::Installed, String::new());
     };
     match status.failed.as_ref().filter(|failed| failed.hash == hash && Some(failed.at) >= attempt) {

@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    connection_settings::SettingsHeader, input_status::InputStatus, remote_config::BodySource,
+    connection_settings::SettingsHeader, input_status::InputStatus, remote_config::KeyReference,
     selector::AttributeSelector,
 };
 
@@ -107,15 +107,23 @@ pub struct PackageArtifact {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 32768), pattern("^[A-Za-z0-9+/]*={0,2}$"))]
     pub signature: Option<String>,
-    /// The key of a ConfigMap or Secret that contains the signature. Agents get
+    /// The key of a ConfigMap that contains the signature. Agents get
     /// its bytes unchanged, and a change creates a revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub signature_from: Option<BodySource>,
+    pub signature_from: Option<SignatureSource>,
     /// HTTP headers that agents send with the download request. At most 8.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub headers: Vec<SettingsHeader>,
+}
+
+/// The source of a signature. It is public, so it cannot come from a Secret.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SignatureSource {
+    /// A key of a ConfigMap in this namespace, in its `data` or `binaryData`.
+    pub config_map_key_ref: KeyReference,
 }
 
 /// A package of a fleet.

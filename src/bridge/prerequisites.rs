@@ -54,12 +54,13 @@ impl AssignedAgent<'_> {
         let config = self.config.filter(|_| record.capabilities.has(Capability::AcceptsRemoteConfig));
         let result = config.map(|hash| offer_result(record, hash.as_bytes()).0);
         let is_needed = result.is_some_and(|result| result != AgentReason::Applied);
-        let mut config = is_needed.then(|| self.missing_component()).flatten();
         let lacks_packages = match &packages {
             PackagesView::Nothing => false,
             PackagesView::Undetermined => true,
             PackagesView::Known(reason, _) => reason.verdict() == ConditionStatus::False,
         };
+        let is_next = is_needed && (!lacks_packages || self.is_rolling_back());
+        let mut config = is_next.then(|| self.missing_component()).flatten();
         // If the newer executable cannot run the older files, the packages must not wait for them.
         let can_apply = matches!(result, Some(AgentReason::Pending | AgentReason::Applying))
             && !matches!(config, Some((AgentReason::ComponentMissing, _)));

@@ -127,7 +127,7 @@ fn parse_sha256(hex: &str) -> Option<Bytes> {
 
 fn signature_reference(artifact: &PackageArtifact) -> Option<SourceReference> {
     let source = artifact.signature_from.as_ref()?;
-    SourceReference::of(source.config_map_key_ref.as_ref(), source.secret_key_ref.as_ref())
+    SourceReference::of(Some(&source.config_map_key_ref), None)
 }
 
 /// Returns the references of all headers and signatures.
@@ -161,7 +161,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::revisions::credentials::Credential;
+    use crate::revisions::{credentials::Credential, references::SourceKind};
 
     /// Compiles a valid TopLevel package and an Addon in which one field is replaced.
     fn compile(parent: &str, field: &str, value: Value) -> Result<Vec<RevisionPackage>, (FleetReason, String)> {
@@ -173,7 +173,8 @@ mod tests {
             (name.to_owned(), Arc::new(AgentPackage::new(name, serde_json::from_value(spec).unwrap())))
         });
         let named = objects.clone().map(|(name, _)| PackageReference { name });
-        let found = [(SourceReference::secret("store", "signature"), Ok(Credential::new("signed\n".into(), None)))];
+        let signature = SourceReference { kind: SourceKind::ConfigMap, name: "store".into(), key: "signature".into() };
+        let found = [(signature, Ok(Credential::new("signed\n".into(), None)))];
         compile_packages(&named, &objects.into(), &found.into())
     }
 
@@ -196,7 +197,7 @@ mod tests {
 
     #[test]
     fn signature_from_a_reference_stays_unchanged() {
-        let source = json!({"secretKeyRef": {"name": "store", "key": "signature"}});
+        let source = json!({"configMapKeyRef": {"name": "store", "key": "signature"}});
         assert_eq!(compile("/artifacts/0", "signatureFrom", source).unwrap()[1].artifacts[0].signature, "signed\n");
     }
 }

@@ -392,5 +392,5 @@
     change: {spec: {artifacts: [{url: "https://user:password@example.com/otelcol", sha256: *sha256}]}}
     rule: "url: must be the http or https URL of a file, without user or fragment"
   - case: two signatures
-    change: {spec: {artifacts: [{url: *url, sha256: *sha256, signature: AP8=, signatureFrom: {secretKeyRef: {name: a, key: b}}}]}}
+    change: {spec: {artifacts: [{url: *url, sha256: *sha256, signature: AP8=, signatureFrom: {configMapKeyRef: {name: a, key: b}}}]}}
     rule: "an artifact can have only one of signature and signatureFrom"

@@ -264,3 +264,28 @@ async fn progress_of_an_earlier_download_does_not_fail_a_newer_set() {
     }
     assert!(installer.condition(&replica).await.starts_with("InstallPending"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_crashes_during_each_installation_gets_six_offers() {
+    let replica = Replica::alone(edge(&["1"]));
+    let (mut installer, mut offers) = (Installer::new(&replica), 0);
+    for _ in 0..10 {
+        offers += usize::from(installer.report_all().packages_available.is_some());
+        advance(Duration::from_secs(1_000)).await;
+        std::mem::replace(&mut installer.socket, replica.open()).close();
+    }
+    assert_eq!(offers, 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn removal_of_a_package_is_pending_until_the_agent_answers() {
+    let replica = Replica::alone(edge(&["1"]));
+    let mut installer = Installer::up_to_date(&replica).await;
+    let edge = edge(&["1"]).remove(0);
+    let packages = edge.revisions().next().unwrap().packages()[..1].to_vec();
+    replica.publish(vec![edge.giving_revision(Revision { packages, ..Revision::default() })]);
+    assert!(installer.condition(&replica).await.starts_with("InstallPending"));
+    let offer = only_packages(installer.socket.pushed().remove(0));
+    installer.report(&offer, "", State::Installed);
+    assert_eq!(installer.condition(&replica).await, "Installed: ");
+}

@@ -182,7 +182,7 @@ impl LoadedEntry {
     fn components(&self, uid: &InstanceUid, attributes: &Attributes) -> Vec<RequiredComponent> {
         let of_file = |(index, file): (usize, &RevisionFile)| {
             let body = self.render(index, file, uid, attributes).unwrap_or_default();
-            RequiredComponent::all_in(&body, quoting(file.origin))
+            RequiredComponent::all_in(&body, quoting(file.origin).max(self.quoting))
         };
         let parse = || self.entry.files.iter().enumerate().flat_map(of_file).collect();
         if self.templates.is_empty() { self.components.get_or_init(parse).clone() } else { parse() }

@@ -156,7 +156,7 @@ impl RequiredComponent {
         let role = self.sections[0].trim_end_matches('s');
         match self.quoting {
             Quoting::Allowed => format!("{role} {}", self.name),
-            Quoting::Forbidden => format!("one {role} in a file from a Secret"),
+            Quoting::Forbidden => format!("one {role} in a file with content from a Secret"),
         }
     }
 }
@@ -288,7 +288,7 @@ service:
             assert_eq!(missing(text, Quoting::Allowed).as_deref(), expected, "{case}");
         }
         let hidden = missing("exporters: {nosuch: {}}", Quoting::Forbidden);
-        assert_eq!(hidden.unwrap(), "one exporter in a file from a Secret");
+        assert_eq!(hidden.unwrap(), "one exporter in a file with content from a Secret");
     }
 
     #[test]

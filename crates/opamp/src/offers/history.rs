@@ -122,8 +122,10 @@ impl OfferHistory {
         if !accepts && self.request.is_none() {
             return Ok(false);
         }
-        let starts_empty =
-            target.rules.delivery == OfferDelivery::EachSession && self.known_hash(target).is_none_or(<[u8]>::is_empty);
+        // An agent may crash during a long installation and return empty, so such offers stay limited across sessions.
+        let starts_empty = !target.rules.reports_progress
+            && target.rules.delivery == OfferDelivery::EachSession
+            && self.known_hash(target).is_none_or(<[u8]>::is_empty);
         self.sent = self.sent.filter(|sent| sent.hash == target.hash && (!starts_empty || sent.is_of_this_session()));
         let is_progress = target.rules.reports_progress
             && trigger == OfferTrigger::ReplyToStatus
