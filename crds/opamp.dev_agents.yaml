@@ -101,6 +101,34 @@ spec:
                 - Denied
                 - Revoked
                 type: string
+              reidentify:
+                description: |-
+                  Gives the agent a new instance UID. The operator creates an Agent with
+                  that name, which keeps the status and the approval. It deletes this one
+                  when the agent uses the new instance UID and `status.certificate` has
+                  expired. The condition `CommandSent` shows the result.
+                properties:
+                  requestedAt:
+                    description: |-
+                      The time of the request, such as `2026-11-29T12:00:00Z`. The operator
+                      sends the command at most once, if this is at least a second later than
+                      the time in the status. A time in the future schedules the command.
+                    format: date-time
+                    type: string
+                  spreadOver:
+                    description: |-
+                      Delays the command by a part of this period that depends on the agent's
+                      instance UID. Use it to give many agents the same request. In hours,
+                      minutes and seconds. Default: no delay.
+                    maxLength: 32
+                    minLength: 2
+                    type: string
+                    x-kubernetes-validations:
+                    - message: "spreadOver: must be hours, minutes and seconds such as 10m or 1h30m"
+                      rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
+                required:
+                - requestedAt
+                type: object
               reoffer:
                 description: |-
                   Requests that the operator offers a failed configuration or failed
@@ -117,12 +145,45 @@ spec:
                 required:
                 - requestedAt
                 type: object
+              restart:
+                description: |-
+                  Tells the agent to restart. It needs the capability
+                  `AcceptsRestartCommand`. The condition `CommandSent` shows the result.
+                properties:
+                  requestedAt:
+                    description: |-
+                      The time of the request, such as `2026-11-29T12:00:00Z`. The operator
+                      sends the command at most once, if this is at least a second later than
+                      the time in the status. A time in the future schedules the command.
+                    format: date-time
+                    type: string
+                  spreadOver:
+                    description: |-
+                      Delays the command by a part of this period that depends on the agent's
+                      instance UID. Use it to give many agents the same request. In hours,
+                      minutes and seconds. Default: no delay.
+                    maxLength: 32
+                    minLength: 2
+                    type: string
+                    x-kubernetes-validations:
+                    - message: "spreadOver: must be hours, minutes and seconds such as 10m or 1h30m"
+                      rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
+                required:
+                - requestedAt
+                type: object
             type: object
           status:
             default:
               observedGeneration: -1
             description: The observed state of the agent. Only the operator writes it.
             properties:
+              approvedAs:
+                description: |-
+                  The agent's previous instance UID, if the agent was approved when
+                  `spec.reidentify` replaced it. That approval applies while `spec.access`
+                  is absent.
+                maxLength: 36
+                type: string
               attributes:
                 description: |-
                   The agent's description of itself. Fleets select agents by these
@@ -213,7 +274,7 @@ spec:
               conditions:
                 description: |-
                   `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`,
-                  `PackagesInstalled` and `CertificateIssued`.
+                  `PackagesInstalled`, `CertificateIssued` and `CommandSent`.
                 items:
                   properties:
                     lastTransitionTime:
@@ -521,6 +582,10 @@ spec:
                   fleet. The `spec.retention` of this fleet still applies.
                 maxLength: 253
                 type: string
+              newInstanceUID:
+                description: The instance UID that the agent got because of `spec.reidentify`.
+                maxLength: 36
+                type: string
               observedGeneration:
                 default: -1
                 description: |-
@@ -573,6 +638,23 @@ spec:
                 maxItems: 16
                 type: array
                 x-kubernetes-list-type: atomic
+              reidentify:
+                description: The last request in `spec.reidentify` that was granted.
+                properties:
+                  incarnation:
+                    description: |-
+                      The run of the replica that has granted the request. Only this run sends
+                      the command.
+                    maxLength: 64
+                    type: string
+                  requestedAt:
+                    description: The time of the request.
+                    format: date-time
+                    type: string
+                required:
+                - incarnation
+                - requestedAt
+                type: object
               remoteConfig:
                 description: The configuration that the agent was offered, and its result.
                 properties:
@@ -635,6 +717,23 @@ spec:
                     format: date-time
                     type: string
                 required:
+                - requestedAt
+                type: object
+              restart:
+                description: The last request in `spec.restart` that was granted.
+                properties:
+                  incarnation:
+                    description: |-
+                      The run of the replica that has granted the request. Only this run sends
+                      the command.
+                    maxLength: 64
+                    type: string
+                  requestedAt:
+                    description: The time of the request.
+                    format: date-time
+                    type: string
+                required:
+                - incarnation
                 - requestedAt
                 type: object
               revision:

@@ -1847,6 +1847,35 @@ spec:
                 - Denied
                 - Revoked
                 type: string
+              reidentify:
+                description: |-
+                  Gives the agent a new instance UID. The operator creates an Agent with
+                  that name, which keeps the status and the approval. It deletes this one
+                  when the agent uses the new instance UID and `status.certificate` has
+                  expired. The condition `CommandSent` shows the result.
+                properties:
+                  requestedAt:
+                    description: |-
+                      The time of the request, such as `2026-11-29T12:00:00Z`. The operator
+                      sends the command at most once, if this is at least a second later than
+                      the time in the status. A time in the future schedules the command.
+                    format: date-time
+                    type: string
+                  spreadOver:
+                    description: |-
+                      Delays the command by a part of this period that depends on the agent's
+                      instance UID. Use it to give many agents the same request. In hours,
+                      minutes and seconds. Default: no delay.
+                    maxLength: 32
+                    minLength: 2
+                    type: string
+                    x-kubernetes-validations:
+                    - message: 'spreadOver: must be hours, minutes and seconds such
+                        as 10m or 1h30m'
+                      rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
+                required:
+                - requestedAt
+                type: object
               reoffer:
                 description: |-
                   Requests that the operator offers a failed configuration or failed
@@ -1863,6 +1892,33 @@ spec:
                 required:
                 - requestedAt
                 type: object
+              restart:
+                description: |-
+                  Tells the agent to restart. It needs the capability
+                  `AcceptsRestartCommand`. The condition `CommandSent` shows the result.
+                properties:
+                  requestedAt:
+                    description: |-
+                      The time of the request, such as `2026-11-29T12:00:00Z`. The operator
+                      sends the command at most once, if this is at least a second later than
+                      the time in the status. A time in the future schedules the command.
+                    format: date-time
+                    type: string
+                  spreadOver:
+                    description: |-
+                      Delays the command by a part of this period that depends on the agent's
+                      instance UID. Use it to give many agents the same request. In hours,
+                      minutes and seconds. Default: no delay.
+                    maxLength: 32
+                    minLength: 2
+                    type: string
+                    x-kubernetes-validations:
+                    - message: 'spreadOver: must be hours, minutes and seconds such
+                        as 10m or 1h30m'
+                      rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
+                required:
+                - requestedAt
+                type: object
             type: object
           status:
             default:
@@ -1870,6 +1926,13 @@ spec:
             description: The observed state of the agent. Only the operator writes
               it.
             properties:
+              approvedAs:
+                description: |-
+                  The agent's previous instance UID, if the agent was approved when
+                  `spec.reidentify` replaced it. That approval applies while `spec.access`
+                  is absent.
+                maxLength: 36
+                type: string
               attributes:
                 description: |-
                   The agent's description of itself. Fleets select agents by these
@@ -1961,7 +2024,7 @@ spec:
               conditions:
                 description: |-
                   `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`,
-                  `PackagesInstalled` and `CertificateIssued`.
+                  `PackagesInstalled`, `CertificateIssued` and `CommandSent`.
                 items:
                   properties:
                     lastTransitionTime:
@@ -2283,6 +2346,10 @@ spec:
                   fleet. The `spec.retention` of this fleet still applies.
                 maxLength: 253
                 type: string
+              newInstanceUID:
+                description: The instance UID that the agent got because of `spec.reidentify`.
+                maxLength: 36
+                type: string
               observedGeneration:
                 default: -1
                 description: |-
@@ -2340,6 +2407,23 @@ spec:
                 maxItems: 16
                 type: array
                 x-kubernetes-list-type: atomic
+              reidentify:
+                description: The last request in `spec.reidentify` that was granted.
+                properties:
+                  incarnation:
+                    description: |-
+                      The run of the replica that has granted the request. Only this run sends
+                      the command.
+                    maxLength: 64
+                    type: string
+                  requestedAt:
+                    description: The time of the request.
+                    format: date-time
+                    type: string
+                required:
+                - incarnation
+                - requestedAt
+                type: object
               remoteConfig:
                 description: The configuration that the agent was offered, and its
                   result.
@@ -2405,6 +2489,23 @@ spec:
                     format: date-time
                     type: string
                 required:
+                - requestedAt
+                type: object
+              restart:
+                description: The last request in `spec.restart` that was granted.
+                properties:
+                  incarnation:
+                    description: |-
+                      The run of the replica that has granted the request. Only this run sends
+                      the command.
+                    maxLength: 64
+                    type: string
+                  requestedAt:
+                    description: The time of the request.
+                    format: date-time
+                    type: string
+                required:
+                - incarnation
                 - requestedAt
                 type: object
               revision:
@@ -2531,11 +2632,11 @@ spec:
               opamp:
                 description: |-
                   How agents connect to this operator. Agents that do not accept such
-                  settings keep those that they were started with.
+                  settings keep those that they were started with. If absent, all do.
                 properties:
                   certificate:
                     description: The client certificate of the agent. If absent, the
-                      agent uses none.
+                      agent gets none.
                     properties:
                       secretRef:
                         description: |-
@@ -2771,17 +2872,18 @@ spec:
                     type: object
                   tls:
                     description: |-
-                      How the agent verifies the server if the endpoint uses `wss` or `https`.
-                      Default: with the CAs of its system. If the endpoint is this operator's
-                      own listener, also with the CA of the listener's certificate.
+                      How the agent verifies the server. Default for `opamp`: with the CAs of
+                      its system and, if the endpoint is this operator's own listener, with
+                      the CA of the listener's certificate. Default for other destinations:
+                      the agent keeps its current setting.
                     properties:
                       caFrom:
                         description: |-
                           The CA certificates that the agent trusts, in PEM format. When they
                           change, agents are offered the new ones at once. Set this field if a
                           proxy in front of the operator has a certificate from a private CA.
-                          Default: the CAs of the agent's system, and the CA of the operator's own
-                          listener.
+                          Default: the CAs of the agent's system and, for `opamp`, the CA of the
+                          operator's own listener.
                         properties:
                           configMapKeyRef:
                             description: A key of a ConfigMap in this namespace.
@@ -2889,9 +2991,1423 @@ spec:
                 required:
                 - endpoint
                 type: object
-            required:
-            - opamp
+              otherConnections:
+                description: |-
+                  Further destinations, at most 16, for agents with the capability
+                  `AcceptsOtherConnectionSettings`. If you remove an entry, agents may
+                  keep the destination.
+                items:
+                  description: A destination whose purpose the agent defines.
+                  properties:
+                    certificate:
+                      description: The client certificate of the agent. If absent,
+                        the agent gets none.
+                      properties:
+                        secretRef:
+                          description: |-
+                            A Secret of this namespace of type `kubernetes.io/tls` with the keys
+                            `tls.crt`, `tls.key` and, if a CA signed the certificate, `ca.crt`.
+                          properties:
+                            name:
+                              description: The name of the Secret, of 1 to 253 characters.
+                              maxLength: 253
+                              minLength: 1
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'name: must be an object''s name of lower
+                                  case letters, digits, ''-'' and ''.'''
+                                rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                          required:
+                          - name
+                          type: object
+                        source:
+                          description: |-
+                            The source of the certificate.
+
+                            Possible values:
+                            - `Issued`: each agent gets its own certificate, as defined in
+                              `spec.enrollment.certificates` of the fleet. An agent is offered these
+                              settings only after its certificate is issued.
+                            - `Secret`: all agents get the certificate in `secretRef`.
+                            - `None`: agents use no certificate.
+                          enum:
+                          - Issued
+                          - Secret
+                          - None
+                          type: string
+                      required:
+                      - source
+                      type: object
+                      x-kubernetes-validations:
+                      - message: 'secretRef: must be set if source is Secret, and
+                          only then'
+                        rule: (self.source == 'Secret') == has(self.secretRef)
+                    endpoint:
+                      description: |-
+                        A URL, host and port, or another address that the agent understands, of
+                        at most 2048 characters. If absent, the agent keeps its current one.
+                      maxLength: 2048
+                      type: string
+                    headers:
+                      description: |-
+                        HTTP headers that the agent sends when it connects, in this order. At
+                        most 16.
+                      items:
+                        description: An HTTP header.
+                        properties:
+                          name:
+                            description: The name of the header, of 1 to 128 characters.
+                            maxLength: 128
+                            minLength: 1
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'name: must be the name of an HTTP header'
+                              rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                          value:
+                            description: |-
+                              The value, of at most 8192 characters. Do not use this field for
+                              secrets.
+                              Exactly one of `value` and `valueFrom` is set.
+                            maxLength: 8192
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'value: control characters are not allowed
+                                in a header'
+                              rule: '!self.matches(''[[:cntrl:]]'')'
+                          valueFrom:
+                            description: |-
+                              The key of a Secret that contains the value. Agents get it unchanged:
+                              for `Authorization`, the key must contain `Bearer ` and the token. When
+                              the value changes, agents are offered the new one at once.
+                              Exactly one of `value` and `valueFrom` is set.
+                            properties:
+                              secretKeyRef:
+                                description: A key of a Secret in this namespace.
+                                properties:
+                                  key:
+                                    description: The key in the object's data, of
+                                      1 to 253 characters.
+                                    maxLength: 253
+                                    minLength: 1
+                                    type: string
+                                    x-kubernetes-validations:
+                                    - message: 'key: must be a data key of letters,
+                                        digits, ''-'', ''_'' and ''.'''
+                                      rule: self.matches('^[A-Za-z0-9._-]+$')
+                                  name:
+                                    description: The name of the object, of 1 to 253
+                                      characters.
+                                    maxLength: 253
+                                    minLength: 1
+                                    type: string
+                                    x-kubernetes-validations:
+                                    - message: 'name: must be an object''s name of
+                                        lower case letters, digits, ''-'' and ''.'''
+                                      rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                                required:
+                                - key
+                                - name
+                                type: object
+                            required:
+                            - secretKeyRef
+                            type: object
+                        required:
+                        - name
+                        type: object
+                        x-kubernetes-validations:
+                        - message: a header needs exactly one of value and valueFrom
+                          rule: has(self.value) != has(self.valueFrom)
+                      maxItems: 16
+                      type: array
+                      x-kubernetes-list-type: atomic
+                    name:
+                      description: |-
+                        The name by which the agent knows the destination, such as the name of
+                        an exporter. It has 1 to 253 characters and is unique in this list.
+                      maxLength: 253
+                      minLength: 1
+                      type: string
+                    otherSettings:
+                      additionalProperties:
+                        maxLength: 1024
+                        type: string
+                      description: |-
+                        Further settings that the agent defines: at most 32, each of at most
+                        1024 characters. Do not use this field for secrets.
+                      maxProperties: 32
+                      type: object
+                      x-kubernetes-map-type: atomic
+                    proxy:
+                      description: |-
+                        The proxy through which the agent connects. If absent, the agent keeps
+                        its current setting.
+                      properties:
+                        connectHeaders:
+                          description: Headers of the CONNECT request, in this order.
+                            At most 16.
+                          items:
+                            description: An HTTP header.
+                            properties:
+                              name:
+                                description: The name of the header, of 1 to 128 characters.
+                                maxLength: 128
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'name: must be the name of an HTTP header'
+                                  rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                              value:
+                                description: |-
+                                  The value, of at most 8192 characters. Do not use this field for
+                                  secrets.
+                                  Exactly one of `value` and `valueFrom` is set.
+                                maxLength: 8192
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'value: control characters are not allowed
+                                    in a header'
+                                  rule: '!self.matches(''[[:cntrl:]]'')'
+                              valueFrom:
+                                description: |-
+                                  The key of a Secret that contains the value. Agents get it unchanged:
+                                  for `Authorization`, the key must contain `Bearer ` and the token. When
+                                  the value changes, agents are offered the new one at once.
+                                  Exactly one of `value` and `valueFrom` is set.
+                                properties:
+                                  secretKeyRef:
+                                    description: A key of a Secret in this namespace.
+                                    properties:
+                                      key:
+                                        description: The key in the object's data,
+                                          of 1 to 253 characters.
+                                        maxLength: 253
+                                        minLength: 1
+                                        type: string
+                                        x-kubernetes-validations:
+                                        - message: 'key: must be a data key of letters,
+                                            digits, ''-'', ''_'' and ''.'''
+                                          rule: self.matches('^[A-Za-z0-9._-]+$')
+                                      name:
+                                        description: The name of the object, of 1
+                                          to 253 characters.
+                                        maxLength: 253
+                                        minLength: 1
+                                        type: string
+                                        x-kubernetes-validations:
+                                        - message: 'name: must be an object''s name
+                                            of lower case letters, digits, ''-'' and
+                                            ''.'''
+                                          rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                                    required:
+                                    - key
+                                    - name
+                                    type: object
+                                required:
+                                - secretKeyRef
+                                type: object
+                            required:
+                            - name
+                            type: object
+                            x-kubernetes-validations:
+                            - message: a header needs exactly one of value and valueFrom
+                              rule: has(self.value) != has(self.valueFrom)
+                          maxItems: 16
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        url:
+                          description: |-
+                            The URL of the proxy, such as `https://proxy.example.com:8443` or
+                            `127.0.0.1:8443`. At most 2048 characters.
+                          maxLength: 2048
+                          minLength: 1
+                          type: string
+                          x-kubernetes-validations:
+                          - message: 'url: must be host and port or a URL such as
+                              https://proxy.example.com:8443, without user, path or
+                              fragment'
+                            rule: self.matches('^([a-z0-9+]+://)?[^/?#@[:space:][:cntrl:]]+/?$')
+                      required:
+                      - url
+                      type: object
+                    tls:
+                      description: |-
+                        How the agent verifies the server. Default for `opamp`: with the CAs of
+                        its system and, if the endpoint is this operator's own listener, with
+                        the CA of the listener's certificate. Default for other destinations:
+                        the agent keeps its current setting.
+                      properties:
+                        caFrom:
+                          description: |-
+                            The CA certificates that the agent trusts, in PEM format. When they
+                            change, agents are offered the new ones at once. Set this field if a
+                            proxy in front of the operator has a certificate from a private CA.
+                            Default: the CAs of the agent's system and, for `opamp`, the CA of the
+                            operator's own listener.
+                          properties:
+                            configMapKeyRef:
+                              description: A key of a ConfigMap in this namespace.
+                              properties:
+                                key:
+                                  description: The key in the object's data, of 1
+                                    to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'key: must be a data key of letters,
+                                      digits, ''-'', ''_'' and ''.'''
+                                    rule: self.matches('^[A-Za-z0-9._-]+$')
+                                name:
+                                  description: The name of the object, of 1 to 253
+                                    characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'name: must be an object''s name of lower
+                                      case letters, digits, ''-'' and ''.'''
+                                    rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                              required:
+                              - key
+                              - name
+                              type: object
+                            secretKeyRef:
+                              description: A key of a Secret in this namespace.
+                              properties:
+                                key:
+                                  description: The key in the object's data, of 1
+                                    to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'key: must be a data key of letters,
+                                      digits, ''-'', ''_'' and ''.'''
+                                    rule: self.matches('^[A-Za-z0-9._-]+$')
+                                name:
+                                  description: The name of the object, of 1 to 253
+                                    characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'name: must be an object''s name of lower
+                                      case letters, digits, ''-'' and ''.'''
+                                    rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                              required:
+                              - key
+                              - name
+                              type: object
+                          type: object
+                          x-kubernetes-validations:
+                          - message: 'caFrom: exactly one of configMapKeyRef and secretKeyRef
+                              must be set'
+                            rule: has(self.configMapKeyRef) != has(self.secretKeyRef)
+                        cipherSuites:
+                          description: |-
+                            The cipher suites for TLS 1.2 by their IANA names, at most 32.
+                            Default: the agent's own.
+                          items:
+                            maxLength: 64
+                            type: string
+                          maxItems: 32
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        insecureSkipVerify:
+                          description: |-
+                            Whether the agent accepts any server certificate. An attacker between
+                            the agent and the server can then read and change all messages.
+                            Default: `false`.
+                          type: boolean
+                        maxVersion:
+                          description: |-
+                            The highest version of TLS: `1.2` or `1.3`.
+                            Default: the agent's own.
+                          enum:
+                          - "1.2"
+                          - "1.3"
+                          type: string
+                        minVersion:
+                          description: |-
+                            The lowest version of TLS: `1.2` or `1.3`.
+                            Default: the agent's own.
+                          enum:
+                          - "1.2"
+                          - "1.3"
+                          type: string
+                        systemCAs:
+                          description: |-
+                            Whether the agent also trusts the CAs of its system.
+
+                            Possible values:
+                            - `Ignored`: the agent trusts only the CAs in `caFrom`.
+                            - `Trusted`: the agent trusts both.
+
+                            Default: `Ignored` with `caFrom`, `Trusted` without.
+                          enum:
+                          - Ignored
+                          - Trusted
+                          type: string
+                      type: object
+                  required:
+                  - name
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
+              ownLogs:
+                description: |-
+                  Where agents with the capability `ReportsOwnLogs` send their own
+                  logs. If you remove this field, agents may keep the destination.
+                properties:
+                  certificate:
+                    description: The client certificate of the agent. If absent, the
+                      agent gets none.
+                    properties:
+                      secretRef:
+                        description: |-
+                          A Secret of this namespace of type `kubernetes.io/tls` with the keys
+                          `tls.crt`, `tls.key` and, if a CA signed the certificate, `ca.crt`.
+                        properties:
+                          name:
+                            description: The name of the Secret, of 1 to 253 characters.
+                            maxLength: 253
+                            minLength: 1
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'name: must be an object''s name of lower case
+                                letters, digits, ''-'' and ''.'''
+                              rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                        required:
+                        - name
+                        type: object
+                      source:
+                        description: |-
+                          The source of the certificate.
+
+                          Possible values:
+                          - `Issued`: each agent gets its own certificate, as defined in
+                            `spec.enrollment.certificates` of the fleet. An agent is offered these
+                            settings only after its certificate is issued.
+                          - `Secret`: all agents get the certificate in `secretRef`.
+                          - `None`: agents use no certificate.
+                        enum:
+                        - Issued
+                        - Secret
+                        - None
+                        type: string
+                    required:
+                    - source
+                    type: object
+                    x-kubernetes-validations:
+                    - message: 'secretRef: must be set if source is Secret, and only
+                        then'
+                      rule: (self.source == 'Secret') == has(self.secretRef)
+                  endpoint:
+                    description: |-
+                      The complete URL of an OTLP/HTTP receiver, with its path, such as
+                      `https://otlp.example.com:4318/v1/metrics`. Agents may refuse `http`.
+                      At most 2048 characters.
+                    maxLength: 2048
+                    minLength: 1
+                    type: string
+                    x-kubernetes-validations:
+                    - message: 'endpoint: must be an https or http URL with a path
+                        such as https://otlp.example.com:4318/v1/metrics, without
+                        user or fragment'
+                      rule: self.matches('^https?://[^/?#@[:space:][:cntrl:]]+/[^#[:space:][:cntrl:]]*$')
+                  headers:
+                    description: |-
+                      HTTP headers that the agent sends when it connects, in this order. At
+                      most 16.
+                    items:
+                      description: An HTTP header.
+                      properties:
+                        name:
+                          description: The name of the header, of 1 to 128 characters.
+                          maxLength: 128
+                          minLength: 1
+                          type: string
+                          x-kubernetes-validations:
+                          - message: 'name: must be the name of an HTTP header'
+                            rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                        value:
+                          description: |-
+                            The value, of at most 8192 characters. Do not use this field for
+                            secrets.
+                            Exactly one of `value` and `valueFrom` is set.
+                          maxLength: 8192
+                          type: string
+                          x-kubernetes-validations:
+                          - message: 'value: control characters are not allowed in
+                              a header'
+                            rule: '!self.matches(''[[:cntrl:]]'')'
+                        valueFrom:
+                          description: |-
+                            The key of a Secret that contains the value. Agents get it unchanged:
+                            for `Authorization`, the key must contain `Bearer ` and the token. When
+                            the value changes, agents are offered the new one at once.
+                            Exactly one of `value` and `valueFrom` is set.
+                          properties:
+                            secretKeyRef:
+                              description: A key of a Secret in this namespace.
+                              properties:
+                                key:
+                                  description: The key in the object's data, of 1
+                                    to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'key: must be a data key of letters,
+                                      digits, ''-'', ''_'' and ''.'''
+                                    rule: self.matches('^[A-Za-z0-9._-]+$')
+                                name:
+                                  description: The name of the object, of 1 to 253
+                                    characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'name: must be an object''s name of lower
+                                      case letters, digits, ''-'' and ''.'''
+                                    rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                              required:
+                              - key
+                              - name
+                              type: object
+                          required:
+                          - secretKeyRef
+                          type: object
+                      required:
+                      - name
+                      type: object
+                      x-kubernetes-validations:
+                      - message: a header needs exactly one of value and valueFrom
+                        rule: has(self.value) != has(self.valueFrom)
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  proxy:
+                    description: |-
+                      The proxy through which the agent connects. If absent, the agent keeps
+                      its current setting.
+                    properties:
+                      connectHeaders:
+                        description: Headers of the CONNECT request, in this order.
+                          At most 16.
+                        items:
+                          description: An HTTP header.
+                          properties:
+                            name:
+                              description: The name of the header, of 1 to 128 characters.
+                              maxLength: 128
+                              minLength: 1
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'name: must be the name of an HTTP header'
+                                rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                            value:
+                              description: |-
+                                The value, of at most 8192 characters. Do not use this field for
+                                secrets.
+                                Exactly one of `value` and `valueFrom` is set.
+                              maxLength: 8192
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'value: control characters are not allowed
+                                  in a header'
+                                rule: '!self.matches(''[[:cntrl:]]'')'
+                            valueFrom:
+                              description: |-
+                                The key of a Secret that contains the value. Agents get it unchanged:
+                                for `Authorization`, the key must contain `Bearer ` and the token. When
+                                the value changes, agents are offered the new one at once.
+                                Exactly one of `value` and `valueFrom` is set.
+                              properties:
+                                secretKeyRef:
+                                  description: A key of a Secret in this namespace.
+                                  properties:
+                                    key:
+                                      description: The key in the object's data, of
+                                        1 to 253 characters.
+                                      maxLength: 253
+                                      minLength: 1
+                                      type: string
+                                      x-kubernetes-validations:
+                                      - message: 'key: must be a data key of letters,
+                                          digits, ''-'', ''_'' and ''.'''
+                                        rule: self.matches('^[A-Za-z0-9._-]+$')
+                                    name:
+                                      description: The name of the object, of 1 to
+                                        253 characters.
+                                      maxLength: 253
+                                      minLength: 1
+                                      type: string
+                                      x-kubernetes-validations:
+                                      - message: 'name: must be an object''s name
+                                          of lower case letters, digits, ''-'' and
+                                          ''.'''
+                                        rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                                  required:
+                                  - key
+                                  - name
+                                  type: object
+                              required:
+                              - secretKeyRef
+                              type: object
+                          required:
+                          - name
+                          type: object
+                          x-kubernetes-validations:
+                          - message: a header needs exactly one of value and valueFrom
+                            rule: has(self.value) != has(self.valueFrom)
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      url:
+                        description: |-
+                          The URL of the proxy, such as `https://proxy.example.com:8443` or
+                          `127.0.0.1:8443`. At most 2048 characters.
+                        maxLength: 2048
+                        minLength: 1
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'url: must be host and port or a URL such as https://proxy.example.com:8443,
+                            without user, path or fragment'
+                          rule: self.matches('^([a-z0-9+]+://)?[^/?#@[:space:][:cntrl:]]+/?$')
+                    required:
+                    - url
+                    type: object
+                  tls:
+                    description: |-
+                      How the agent verifies the server. Default for `opamp`: with the CAs of
+                      its system and, if the endpoint is this operator's own listener, with
+                      the CA of the listener's certificate. Default for other destinations:
+                      the agent keeps its current setting.
+                    properties:
+                      caFrom:
+                        description: |-
+                          The CA certificates that the agent trusts, in PEM format. When they
+                          change, agents are offered the new ones at once. Set this field if a
+                          proxy in front of the operator has a certificate from a private CA.
+                          Default: the CAs of the agent's system and, for `opamp`, the CA of the
+                          operator's own listener.
+                        properties:
+                          configMapKeyRef:
+                            description: A key of a ConfigMap in this namespace.
+                            properties:
+                              key:
+                                description: The key in the object's data, of 1 to
+                                  253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'key: must be a data key of letters, digits,
+                                    ''-'', ''_'' and ''.'''
+                                  rule: self.matches('^[A-Za-z0-9._-]+$')
+                              name:
+                                description: The name of the object, of 1 to 253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'name: must be an object''s name of lower
+                                    case letters, digits, ''-'' and ''.'''
+                                  rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                            required:
+                            - key
+                            - name
+                            type: object
+                          secretKeyRef:
+                            description: A key of a Secret in this namespace.
+                            properties:
+                              key:
+                                description: The key in the object's data, of 1 to
+                                  253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'key: must be a data key of letters, digits,
+                                    ''-'', ''_'' and ''.'''
+                                  rule: self.matches('^[A-Za-z0-9._-]+$')
+                              name:
+                                description: The name of the object, of 1 to 253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'name: must be an object''s name of lower
+                                    case letters, digits, ''-'' and ''.'''
+                                  rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                            required:
+                            - key
+                            - name
+                            type: object
+                        type: object
+                        x-kubernetes-validations:
+                        - message: 'caFrom: exactly one of configMapKeyRef and secretKeyRef
+                            must be set'
+                          rule: has(self.configMapKeyRef) != has(self.secretKeyRef)
+                      cipherSuites:
+                        description: |-
+                          The cipher suites for TLS 1.2 by their IANA names, at most 32.
+                          Default: the agent's own.
+                        items:
+                          maxLength: 64
+                          type: string
+                        maxItems: 32
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      insecureSkipVerify:
+                        description: |-
+                          Whether the agent accepts any server certificate. An attacker between
+                          the agent and the server can then read and change all messages.
+                          Default: `false`.
+                        type: boolean
+                      maxVersion:
+                        description: |-
+                          The highest version of TLS: `1.2` or `1.3`.
+                          Default: the agent's own.
+                        enum:
+                        - "1.2"
+                        - "1.3"
+                        type: string
+                      minVersion:
+                        description: |-
+                          The lowest version of TLS: `1.2` or `1.3`.
+                          Default: the agent's own.
+                        enum:
+                        - "1.2"
+                        - "1.3"
+                        type: string
+                      systemCAs:
+                        description: |-
+                          Whether the agent also trusts the CAs of its system.
+
+                          Possible values:
+                          - `Ignored`: the agent trusts only the CAs in `caFrom`.
+                          - `Trusted`: the agent trusts both.
+
+                          Default: `Ignored` with `caFrom`, `Trusted` without.
+                        enum:
+                        - Ignored
+                        - Trusted
+                        type: string
+                    type: object
+                required:
+                - endpoint
+                type: object
+              ownMetrics:
+                description: |-
+                  Where agents with the capability `ReportsOwnMetrics` send their own
+                  metrics. If you remove this field, agents may keep the destination.
+                properties:
+                  certificate:
+                    description: The client certificate of the agent. If absent, the
+                      agent gets none.
+                    properties:
+                      secretRef:
+                        description: |-
+                          A Secret of this namespace of type `kubernetes.io/tls` with the keys
+                          `tls.crt`, `tls.key` and, if a CA signed the certificate, `ca.crt`.
+                        properties:
+                          name:
+                            description: The name of the Secret, of 1 to 253 characters.
+                            maxLength: 253
+                            minLength: 1
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'name: must be an object''s name of lower case
+                                letters, digits, ''-'' and ''.'''
+                              rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                        required:
+                        - name
+                        type: object
+                      source:
+                        description: |-
+                          The source of the certificate.
+
+                          Possible values:
+                          - `Issued`: each agent gets its own certificate, as defined in
+                            `spec.enrollment.certificates` of the fleet. An agent is offered these
+                            settings only after its certificate is issued.
+                          - `Secret`: all agents get the certificate in `secretRef`.
+                          - `None`: agents use no certificate.
+                        enum:
+                        - Issued
+                        - Secret
+                        - None
+                        type: string
+                    required:
+                    - source
+                    type: object
+                    x-kubernetes-validations:
+                    - message: 'secretRef: must be set if source is Secret, and only
+                        then'
+                      rule: (self.source == 'Secret') == has(self.secretRef)
+                  endpoint:
+                    description: |-
+                      The complete URL of an OTLP/HTTP receiver, with its path, such as
+                      `https://otlp.example.com:4318/v1/metrics`. Agents may refuse `http`.
+                      At most 2048 characters.
+                    maxLength: 2048
+                    minLength: 1
+                    type: string
+                    x-kubernetes-validations:
+                    - message: 'endpoint: must be an https or http URL with a path
+                        such as https://otlp.example.com:4318/v1/metrics, without
+                        user or fragment'
+                      rule: self.matches('^https?://[^/?#@[:space:][:cntrl:]]+/[^#[:space:][:cntrl:]]*$')
+                  headers:
+                    description: |-
+                      HTTP headers that the agent sends when it connects, in this order. At
+                      most 16.
+                    items:
+                      description: An HTTP header.
+                      properties:
+                        name:
+                          description: The name of the header, of 1 to 128 characters.
+                          maxLength: 128
+                          minLength: 1
+                          type: string
+                          x-kubernetes-validations:
+                          - message: 'name: must be the name of an HTTP header'
+                            rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                        value:
+                          description: |-
+                            The value, of at most 8192 characters. Do not use this field for
+                            secrets.
+                            Exactly one of `value` and `valueFrom` is set.
+                          maxLength: 8192
+                          type: string
+                          x-kubernetes-validations:
+                          - message: 'value: control characters are not allowed in
+                              a header'
+                            rule: '!self.matches(''[[:cntrl:]]'')'
+                        valueFrom:
+                          description: |-
+                            The key of a Secret that contains the value. Agents get it unchanged:
+                            for `Authorization`, the key must contain `Bearer ` and the token. When
+                            the value changes, agents are offered the new one at once.
+                            Exactly one of `value` and `valueFrom` is set.
+                          properties:
+                            secretKeyRef:
+                              description: A key of a Secret in this namespace.
+                              properties:
+                                key:
+                                  description: The key in the object's data, of 1
+                                    to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'key: must be a data key of letters,
+                                      digits, ''-'', ''_'' and ''.'''
+                                    rule: self.matches('^[A-Za-z0-9._-]+$')
+                                name:
+                                  description: The name of the object, of 1 to 253
+                                    characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'name: must be an object''s name of lower
+                                      case letters, digits, ''-'' and ''.'''
+                                    rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                              required:
+                              - key
+                              - name
+                              type: object
+                          required:
+                          - secretKeyRef
+                          type: object
+                      required:
+                      - name
+                      type: object
+                      x-kubernetes-validations:
+                      - message: a header needs exactly one of value and valueFrom
+                        rule: has(self.value) != has(self.valueFrom)
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  proxy:
+                    description: |-
+                      The proxy through which the agent connects. If absent, the agent keeps
+                      its current setting.
+                    properties:
+                      connectHeaders:
+                        description: Headers of the CONNECT request, in this order.
+                          At most 16.
+                        items:
+                          description: An HTTP header.
+                          properties:
+                            name:
+                              description: The name of the header, of 1 to 128 characters.
+                              maxLength: 128
+                              minLength: 1
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'name: must be the name of an HTTP header'
+                                rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                            value:
+                              description: |-
+                                The value, of at most 8192 characters. Do not use this field for
+                                secrets.
+                                Exactly one of `value` and `valueFrom` is set.
+                              maxLength: 8192
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'value: control characters are not allowed
+                                  in a header'
+                                rule: '!self.matches(''[[:cntrl:]]'')'
+                            valueFrom:
+                              description: |-
+                                The key of a Secret that contains the value. Agents get it unchanged:
+                                for `Authorization`, the key must contain `Bearer ` and the token. When
+                                the value changes, agents are offered the new one at once.
+                                Exactly one of `value` and `valueFrom` is set.
+                              properties:
+                                secretKeyRef:
+                                  description: A key of a Secret in this namespace.
+                                  properties:
+                                    key:
+                                      description: The key in the object's data, of
+                                        1 to 253 characters.
+                                      maxLength: 253
+                                      minLength: 1
+                                      type: string
+                                      x-kubernetes-validations:
+                                      - message: 'key: must be a data key of letters,
+                                          digits, ''-'', ''_'' and ''.'''
+                                        rule: self.matches('^[A-Za-z0-9._-]+$')
+                                    name:
+                                      description: The name of the object, of 1 to
+                                        253 characters.
+                                      maxLength: 253
+                                      minLength: 1
+                                      type: string
+                                      x-kubernetes-validations:
+                                      - message: 'name: must be an object''s name
+                                          of lower case letters, digits, ''-'' and
+                                          ''.'''
+                                        rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                                  required:
+                                  - key
+                                  - name
+                                  type: object
+                              required:
+                              - secretKeyRef
+                              type: object
+                          required:
+                          - name
+                          type: object
+                          x-kubernetes-validations:
+                          - message: a header needs exactly one of value and valueFrom
+                            rule: has(self.value) != has(self.valueFrom)
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      url:
+                        description: |-
+                          The URL of the proxy, such as `https://proxy.example.com:8443` or
+                          `127.0.0.1:8443`. At most 2048 characters.
+                        maxLength: 2048
+                        minLength: 1
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'url: must be host and port or a URL such as https://proxy.example.com:8443,
+                            without user, path or fragment'
+                          rule: self.matches('^([a-z0-9+]+://)?[^/?#@[:space:][:cntrl:]]+/?$')
+                    required:
+                    - url
+                    type: object
+                  tls:
+                    description: |-
+                      How the agent verifies the server. Default for `opamp`: with the CAs of
+                      its system and, if the endpoint is this operator's own listener, with
+                      the CA of the listener's certificate. Default for other destinations:
+                      the agent keeps its current setting.
+                    properties:
+                      caFrom:
+                        description: |-
+                          The CA certificates that the agent trusts, in PEM format. When they
+                          change, agents are offered the new ones at once. Set this field if a
+                          proxy in front of the operator has a certificate from a private CA.
+                          Default: the CAs of the agent's system and, for `opamp`, the CA of the
+                          operator's own listener.
+                        properties:
+                          configMapKeyRef:
+                            description: A key of a ConfigMap in this namespace.
+                            properties:
+                              key:
+                                description: The key in the object's data, of 1 to
+                                  253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'key: must be a data key of letters, digits,
+                                    ''-'', ''_'' and ''.'''
+                                  rule: self.matches('^[A-Za-z0-9._-]+$')
+                              name:
+                                description: The name of the object, of 1 to 253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'name: must be an object''s name of lower
+                                    case letters, digits, ''-'' and ''.'''
+                                  rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                            required:
+                            - key
+                            - name
+                            type: object
+                          secretKeyRef:
+                            description: A key of a Secret in this namespace.
+                            properties:
+                              key:
+                                description: The key in the object's data, of 1 to
+                                  253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'key: must be a data key of letters, digits,
+                                    ''-'', ''_'' and ''.'''
+                                  rule: self.matches('^[A-Za-z0-9._-]+$')
+                              name:
+                                description: The name of the object, of 1 to 253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'name: must be an object''s name of lower
+                                    case letters, digits, ''-'' and ''.'''
+                                  rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                            required:
+                            - key
+                            - name
+                            type: object
+                        type: object
+                        x-kubernetes-validations:
+                        - message: 'caFrom: exactly one of configMapKeyRef and secretKeyRef
+                            must be set'
+                          rule: has(self.configMapKeyRef) != has(self.secretKeyRef)
+                      cipherSuites:
+                        description: |-
+                          The cipher suites for TLS 1.2 by their IANA names, at most 32.
+                          Default: the agent's own.
+                        items:
+                          maxLength: 64
+                          type: string
+                        maxItems: 32
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      insecureSkipVerify:
+                        description: |-
+                          Whether the agent accepts any server certificate. An attacker between
+                          the agent and the server can then read and change all messages.
+                          Default: `false`.
+                        type: boolean
+                      maxVersion:
+                        description: |-
+                          The highest version of TLS: `1.2` or `1.3`.
+                          Default: the agent's own.
+                        enum:
+                        - "1.2"
+                        - "1.3"
+                        type: string
+                      minVersion:
+                        description: |-
+                          The lowest version of TLS: `1.2` or `1.3`.
+                          Default: the agent's own.
+                        enum:
+                        - "1.2"
+                        - "1.3"
+                        type: string
+                      systemCAs:
+                        description: |-
+                          Whether the agent also trusts the CAs of its system.
+
+                          Possible values:
+                          - `Ignored`: the agent trusts only the CAs in `caFrom`.
+                          - `Trusted`: the agent trusts both.
+
+                          Default: `Ignored` with `caFrom`, `Trusted` without.
+                        enum:
+                        - Ignored
+                        - Trusted
+                        type: string
+                    type: object
+                required:
+                - endpoint
+                type: object
+              ownTraces:
+                description: |-
+                  Where agents with the capability `ReportsOwnTraces` send their own
+                  traces. If you remove this field, agents may keep the destination.
+                properties:
+                  certificate:
+                    description: The client certificate of the agent. If absent, the
+                      agent gets none.
+                    properties:
+                      secretRef:
+                        description: |-
+                          A Secret of this namespace of type `kubernetes.io/tls` with the keys
+                          `tls.crt`, `tls.key` and, if a CA signed the certificate, `ca.crt`.
+                        properties:
+                          name:
+                            description: The name of the Secret, of 1 to 253 characters.
+                            maxLength: 253
+                            minLength: 1
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'name: must be an object''s name of lower case
+                                letters, digits, ''-'' and ''.'''
+                              rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                        required:
+                        - name
+                        type: object
+                      source:
+                        description: |-
+                          The source of the certificate.
+
+                          Possible values:
+                          - `Issued`: each agent gets its own certificate, as defined in
+                            `spec.enrollment.certificates` of the fleet. An agent is offered these
+                            settings only after its certificate is issued.
+                          - `Secret`: all agents get the certificate in `secretRef`.
+                          - `None`: agents use no certificate.
+                        enum:
+                        - Issued
+                        - Secret
+                        - None
+                        type: string
+                    required:
+                    - source
+                    type: object
+                    x-kubernetes-validations:
+                    - message: 'secretRef: must be set if source is Secret, and only
+                        then'
+                      rule: (self.source == 'Secret') == has(self.secretRef)
+                  endpoint:
+                    description: |-
+                      The complete URL of an OTLP/HTTP receiver, with its path, such as
+                      `https://otlp.example.com:4318/v1/metrics`. Agents may refuse `http`.
+                      At most 2048 characters.
+                    maxLength: 2048
+                    minLength: 1
+                    type: string
+                    x-kubernetes-validations:
+                    - message: 'endpoint: must be an https or http URL with a path
+                        such as https://otlp.example.com:4318/v1/metrics, without
+                        user or fragment'
+                      rule: self.matches('^https?://[^/?#@[:space:][:cntrl:]]+/[^#[:space:][:cntrl:]]*$')
+                  headers:
+                    description: |-
+                      HTTP headers that the agent sends when it connects, in this order. At
+                      most 16.
+                    items:
+                      description: An HTTP header.
+                      properties:
+                        name:
+                          description: The name of the header, of 1 to 128 characters.
+                          maxLength: 128
+                          minLength: 1
+                          type: string
+                          x-kubernetes-validations:
+                          - message: 'name: must be the name of an HTTP header'
+                            rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                        value:
+                          description: |-
+                            The value, of at most 8192 characters. Do not use this field for
+                            secrets.
+                            Exactly one of `value` and `valueFrom` is set.
+                          maxLength: 8192
+                          type: string
+                          x-kubernetes-validations:
+                          - message: 'value: control characters are not allowed in
+                              a header'
+                            rule: '!self.matches(''[[:cntrl:]]'')'
+                        valueFrom:
+                          description: |-
+                            The key of a Secret that contains the value. Agents get it unchanged:
+                            for `Authorization`, the key must contain `Bearer ` and the token. When
+                            the value changes, agents are offered the new one at once.
+                            Exactly one of `value` and `valueFrom` is set.
+                          properties:
+                            secretKeyRef:
+                              description: A key of a Secret in this namespace.
+                              properties:
+                                key:
+                                  description: The key in the object's data, of 1
+                                    to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'key: must be a data key of letters,
+                                      digits, ''-'', ''_'' and ''.'''
+                                    rule: self.matches('^[A-Za-z0-9._-]+$')
+                                name:
+                                  description: The name of the object, of 1 to 253
+                                    characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'name: must be an object''s name of lower
+                                      case letters, digits, ''-'' and ''.'''
+                                    rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                              required:
+                              - key
+                              - name
+                              type: object
+                          required:
+                          - secretKeyRef
+                          type: object
+                      required:
+                      - name
+                      type: object
+                      x-kubernetes-validations:
+                      - message: a header needs exactly one of value and valueFrom
+                        rule: has(self.value) != has(self.valueFrom)
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  proxy:
+                    description: |-
+                      The proxy through which the agent connects. If absent, the agent keeps
+                      its current setting.
+                    properties:
+                      connectHeaders:
+                        description: Headers of the CONNECT request, in this order.
+                          At most 16.
+                        items:
+                          description: An HTTP header.
+                          properties:
+                            name:
+                              description: The name of the header, of 1 to 128 characters.
+                              maxLength: 128
+                              minLength: 1
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'name: must be the name of an HTTP header'
+                                rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                            value:
+                              description: |-
+                                The value, of at most 8192 characters. Do not use this field for
+                                secrets.
+                                Exactly one of `value` and `valueFrom` is set.
+                              maxLength: 8192
+                              type: string
+                              x-kubernetes-validations:
+                              - message: 'value: control characters are not allowed
+                                  in a header'
+                                rule: '!self.matches(''[[:cntrl:]]'')'
+                            valueFrom:
+                              description: |-
+                                The key of a Secret that contains the value. Agents get it unchanged:
+                                for `Authorization`, the key must contain `Bearer ` and the token. When
+                                the value changes, agents are offered the new one at once.
+                                Exactly one of `value` and `valueFrom` is set.
+                              properties:
+                                secretKeyRef:
+                                  description: A key of a Secret in this namespace.
+                                  properties:
+                                    key:
+                                      description: The key in the object's data, of
+                                        1 to 253 characters.
+                                      maxLength: 253
+                                      minLength: 1
+                                      type: string
+                                      x-kubernetes-validations:
+                                      - message: 'key: must be a data key of letters,
+                                          digits, ''-'', ''_'' and ''.'''
+                                        rule: self.matches('^[A-Za-z0-9._-]+$')
+                                    name:
+                                      description: The name of the object, of 1 to
+                                        253 characters.
+                                      maxLength: 253
+                                      minLength: 1
+                                      type: string
+                                      x-kubernetes-validations:
+                                      - message: 'name: must be an object''s name
+                                          of lower case letters, digits, ''-'' and
+                                          ''.'''
+                                        rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                                  required:
+                                  - key
+                                  - name
+                                  type: object
+                              required:
+                              - secretKeyRef
+                              type: object
+                          required:
+                          - name
+                          type: object
+                          x-kubernetes-validations:
+                          - message: a header needs exactly one of value and valueFrom
+                            rule: has(self.value) != has(self.valueFrom)
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      url:
+                        description: |-
+                          The URL of the proxy, such as `https://proxy.example.com:8443` or
+                          `127.0.0.1:8443`. At most 2048 characters.
+                        maxLength: 2048
+                        minLength: 1
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'url: must be host and port or a URL such as https://proxy.example.com:8443,
+                            without user, path or fragment'
+                          rule: self.matches('^([a-z0-9+]+://)?[^/?#@[:space:][:cntrl:]]+/?$')
+                    required:
+                    - url
+                    type: object
+                  tls:
+                    description: |-
+                      How the agent verifies the server. Default for `opamp`: with the CAs of
+                      its system and, if the endpoint is this operator's own listener, with
+                      the CA of the listener's certificate. Default for other destinations:
+                      the agent keeps its current setting.
+                    properties:
+                      caFrom:
+                        description: |-
+                          The CA certificates that the agent trusts, in PEM format. When they
+                          change, agents are offered the new ones at once. Set this field if a
+                          proxy in front of the operator has a certificate from a private CA.
+                          Default: the CAs of the agent's system and, for `opamp`, the CA of the
+                          operator's own listener.
+                        properties:
+                          configMapKeyRef:
+                            description: A key of a ConfigMap in this namespace.
+                            properties:
+                              key:
+                                description: The key in the object's data, of 1 to
+                                  253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'key: must be a data key of letters, digits,
+                                    ''-'', ''_'' and ''.'''
+                                  rule: self.matches('^[A-Za-z0-9._-]+$')
+                              name:
+                                description: The name of the object, of 1 to 253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'name: must be an object''s name of lower
+                                    case letters, digits, ''-'' and ''.'''
+                                  rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                            required:
+                            - key
+                            - name
+                            type: object
+                          secretKeyRef:
+                            description: A key of a Secret in this namespace.
+                            properties:
+                              key:
+                                description: The key in the object's data, of 1 to
+                                  253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'key: must be a data key of letters, digits,
+                                    ''-'', ''_'' and ''.'''
+                                  rule: self.matches('^[A-Za-z0-9._-]+$')
+                              name:
+                                description: The name of the object, of 1 to 253 characters.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'name: must be an object''s name of lower
+                                    case letters, digits, ''-'' and ''.'''
+                                  rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                            required:
+                            - key
+                            - name
+                            type: object
+                        type: object
+                        x-kubernetes-validations:
+                        - message: 'caFrom: exactly one of configMapKeyRef and secretKeyRef
+                            must be set'
+                          rule: has(self.configMapKeyRef) != has(self.secretKeyRef)
+                      cipherSuites:
+                        description: |-
+                          The cipher suites for TLS 1.2 by their IANA names, at most 32.
+                          Default: the agent's own.
+                        items:
+                          maxLength: 64
+                          type: string
+                        maxItems: 32
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      insecureSkipVerify:
+                        description: |-
+                          Whether the agent accepts any server certificate. An attacker between
+                          the agent and the server can then read and change all messages.
+                          Default: `false`.
+                        type: boolean
+                      maxVersion:
+                        description: |-
+                          The highest version of TLS: `1.2` or `1.3`.
+                          Default: the agent's own.
+                        enum:
+                        - "1.2"
+                        - "1.3"
+                        type: string
+                      minVersion:
+                        description: |-
+                          The lowest version of TLS: `1.2` or `1.3`.
+                          Default: the agent's own.
+                        enum:
+                        - "1.2"
+                        - "1.3"
+                        type: string
+                      systemCAs:
+                        description: |-
+                          Whether the agent also trusts the CAs of its system.
+
+                          Possible values:
+                          - `Ignored`: the agent trusts only the CAs in `caFrom`.
+                          - `Trusted`: the agent trusts both.
+
+                          Default: `Ignored` with `caFrom`, `Trusted` without.
+                        enum:
+                        - Ignored
+                        - Trusted
+                        type: string
+                    type: object
+                required:
+                - endpoint
+                type: object
             type: object
+            x-kubernetes-validations:
+            - message: set at least one of opamp, ownMetrics, ownTraces, ownLogs and
+                otherConnections
+              rule: has(self.opamp) || has(self.ownMetrics) || has(self.ownTraces)
+                || has(self.ownLogs) || has(self.otherConnections)
+            - message: a destination can use the certificate source Issued only if
+                opamp uses it, too
+              rule: has(self.opamp) && has(self.opamp.certificate) && self.opamp.certificate.source
+                == 'Issued' || !( has(self.ownMetrics) && has(self.ownMetrics.certificate)
+                && self.ownMetrics.certificate.source == 'Issued' || has(self.ownTraces)
+                && has(self.ownTraces.certificate) && self.ownTraces.certificate.source
+                == 'Issued' || has(self.ownLogs) && has(self.ownLogs.certificate)
+                && self.ownLogs.certificate.source == 'Issued' || has(self.otherConnections)
+                && self.otherConnections.exists(c, has(c.certificate) && c.certificate.source
+                == 'Issued'))
           status:
             default:
               observedGeneration: -1
@@ -3843,11 +5359,14 @@ spec:
     - apiGroups: [opamp.dev]
       apiVersions: ["*"]
       operations: [CREATE, UPDATE, DELETE]
-      resources: [agents]
+      resources: [agents, agents/status]
   # Allows the deletion of a namespace that contains a denied agent.
   matchConditions:
   - name: not-namespace-deletion
     expression: "request.operation != 'DELETE' || request.userInfo.username != 'system:serviceaccount:kube-system:namespace-controller'"
+  # The operator moves an approval to a new instance UID with `status.approvedAs`.
+  - name: not-status-from-the-operator
+    expression: "request.?subResource.orValue('') != 'status' || request.userInfo.username != 'system:serviceaccount:opamp-system:opamp-operator'"
   variables:
   - name: now
     expression: "object == null ? '' : object.?spec.?access.orValue('')"
@@ -3856,11 +5375,12 @@ spec:
   validations:
   # Includes DELETE, because the operator would create a deleted Agent again without `spec.access`.
   - expression: >-
-      (request.operation == 'DELETE' ? !(variables.was in ['Denied', 'Revoked']) : variables.now == variables.was) ||
+      (request.operation == 'DELETE' ? !(variables.was in ['Denied', 'Revoked']) : variables.now == variables.was &&
+      (oldObject == null || object.?status.?approvedAs.orValue('') == oldObject.?status.?approvedAs.orValue(''))) ||
       authorizer.group('opamp.dev').resource('agents').namespace(request.namespace).name(request.name).check('approve').allowed()
     reason: Forbidden
     messageExpression: >-
-      'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access, or delete an agent that is denied or revoked; '
+      'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access or status.approvedAs, or delete an agent that is denied or revoked; '
       + request.userInfo.username + ' is not one. See: kubectl auth can-i approve agents.opamp.dev -n ' + request.namespace
 ---
 # Source: opamp-operator/templates/admission-policy.yaml

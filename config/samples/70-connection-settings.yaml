@@ -26,6 +26,20 @@ spec:
           name: relay-token
           key: header
     heartbeatInterval: 30s
+  # Each section is optional, and only agents with its capability get it. All sections
+  # can have `headers`, `certificate`, `tls` and `proxy`.
+  ownMetrics:
+    endpoint: https://otlp.example.com:4318/v1/metrics
+  ownTraces:
+    endpoint: https://otlp.example.com:4318/v1/traces
+  ownLogs:
+    endpoint: https://otlp.example.com:4318/v1/logs
+  # The agent defines what these names and settings mean.
+  otherConnections:
+  - name: kafka
+    endpoint: kafka.example.com:9092
+    otherSettings:
+      topic: logs
 ---
 # A fleet that uses these settings, for collectors with the role `relay`. An agent that
 # does not accept connection settings keeps its own.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{agent_summary::AgentSummary, labels::Labels, render::attributes};
 use crate::{
-    api::agent::{AgentStatus, ConnectionStatus},
+    api::agent::{AgentSpec, AgentStatus, ConnectionStatus},
     kubernetes::leases::HolderIdentity,
 };
 
@@ -25,6 +25,8 @@ pub(super) struct AcknowledgedAgent {
     /// Empty until the object is read.
     pub(super) resource_version: Box<str>,
     pub(super) generation: i64,
+    /// The spec, if it contains a command.
+    pub(super) spec: Option<Box<AgentSpec>>,
     status: Box<str>,
     /// If present, `status` omits these attributes. They share their memory with the session.
     attributes: Option<Attributes>,
@@ -79,6 +81,8 @@ impl AcknowledgedAgent {
 
     /// Updates the copy after the object was created or written. `reported` are the attributes of the session.
     pub(super) fn update(&mut self, mut stored: DynamicObject, reported: Option<&Attributes>) {
+        let spec = AgentSpec::deserialize(&stored.data["spec"]).ok();
+        self.spec = spec.filter(|spec| spec.restart.is_some() || spec.reidentify.is_some()).map(Box::new);
         let (metadata, status) = (stored.metadata, &mut stored.data["status"]);
         self.attributes = reported.filter(|reported| json!(attributes(reported)) == status["attributes"]).cloned();
         if self.attributes.is_some() {
@@ -186,7 +190,11 @@ impl AcknowledgedAgent {
     /// Returns the previous status for the next rendering: that of this object, or after a move that of the replaced
     /// object.
     pub(super) fn previous(&self) -> AgentStatus {
-        self.replaced.as_deref().filter(|_| self.epoch == 0).unwrap_or(self).read_status()
+        let Some(replaced) = self.replaced.as_deref().filter(|_| self.epoch == 0) else { return self.read_status() };
+        let mut status = replaced.read_status();
+        // The users of the previous namespace gave this approval.
+        status.commands.approved_as = None;
+        status
     }
 
     /// Returns those of the wanted labels that must change.

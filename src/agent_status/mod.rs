@@ -10,6 +10,7 @@ pub mod agent_cache;
 pub mod agent_summary;
 pub mod agent_view;
 mod backoff;
+pub mod commands;
 pub(crate) mod conditions;
 pub mod deleted_revoked_agents;
 pub mod disconnected;

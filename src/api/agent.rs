@@ -8,7 +8,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use super::agent_connection::{AgentTransport, ConnectionStatus};
-use super::{agent_fleet::unobserved_generation, agent_package::ReportedPackage, condition, rollout::AssignedRevision};
+use super::{
+    agent_fleet::unobserved_generation,
+    agent_package::ReportedPackage,
+    command::{CommandRequest, CommandsStatus},
+    condition,
+    rollout::AssignedRevision,
+};
 
 /// The finalizer that keeps a revoked Agent until the published revocation list contains its certificates.
 pub const REVOCATION_FINALIZER: &str = "opamp.dev/revocation";
@@ -100,6 +106,16 @@ pub struct AgentSpec {
     /// operator does not offer the same content to the agent again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reoffer: Option<Reoffer>,
+    /// Tells the agent to restart. It needs the capability
+    /// `AcceptsRestartCommand`. The condition `CommandSent` shows the result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart: Option<CommandRequest>,
+    /// Gives the agent a new instance UID. The operator creates an Agent with
+    /// that name, which keeps the status and the approval. It deletes this one
+    /// when the agent uses the new instance UID and `status.certificate` has
+    /// expired. The condition `CommandSent` shows the result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reidentify: Option<CommandRequest>,
 }
 
 /// Whether an agent is admitted.
@@ -193,8 +209,11 @@ pub struct AgentStatus {
     /// The last request in `spec.reoffer` that was granted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reoffer: Option<Reoffer>,
+    /// The results of commands.
+    #[serde(flatten)]
+    pub commands: CommandsStatus,
     /// `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`,
-    /// `PackagesInstalled` and `CertificateIssued`.
+    /// `PackagesInstalled`, `CertificateIssued` and `CommandSent`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "condition::list_schema")]
     pub conditions: Vec<Condition>,

@@ -56,6 +56,8 @@ pub enum ConditionType {
     PackagesInstalled,
     /// The agent has the certificate that its connection settings request. Present only if they request one.
     CertificateIssued,
+    /// The operator has sent the commands in the agent's spec. Present only if there are any. `Ready` ignores it.
+    CommandSent,
 }
 
 impl ConditionType {
@@ -73,6 +75,7 @@ impl ConditionType {
             Self::ConfigApplied => "ConfigApplied",
             Self::PackagesInstalled => "PackagesInstalled",
             Self::CertificateIssued => "CertificateIssued",
+            Self::CommandSent => "CommandSent",
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `ConnectionSettings`: where and how agents connect.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
@@ -48,10 +48,105 @@ use super::{duration, enrollment::SecretReference, input_status::InputStatus, re
     )
 )]
 #[serde(rename_all = "camelCase")]
+#[x_kube(
+    validation = Rule::new("has(self.opamp) || has(self.ownMetrics) || has(self.ownTraces) || has(self.ownLogs) || has(self.otherConnections)")
+        .message("set at least one of opamp, ownMetrics, ownTraces, ownLogs and otherConnections"),
+    validation = Rule::new("has(self.opamp) && has(self.opamp.certificate) && self.opamp.certificate.source == 'Issued' || !( \
+        has(self.ownMetrics) && has(self.ownMetrics.certificate) && self.ownMetrics.certificate.source == 'Issued' || \
+        has(self.ownTraces) && has(self.ownTraces.certificate) && self.ownTraces.certificate.source == 'Issued' || \
+        has(self.ownLogs) && has(self.ownLogs.certificate) && self.ownLogs.certificate.source == 'Issued' || \
+        has(self.otherConnections) && self.otherConnections.exists(c, has(c.certificate) && c.certificate.source == 'Issued'))")
+        .message("a destination can use the certificate source Issued only if opamp uses it, too")
+)]
 pub struct ConnectionSettingsSpec {
     /// How agents connect to this operator. Agents that do not accept such
-    /// settings keep those that they were started with.
-    pub opamp: OpampConnection,
+    /// settings keep those that they were started with. If absent, all do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opamp: Option<OpampConnection>,
+    /// Where agents with the capability `ReportsOwnMetrics` send their own
+    /// metrics. If you remove this field, agents may keep the destination.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_metrics: Option<TelemetryConnection>,
+    /// Where agents with the capability `ReportsOwnTraces` send their own
+    /// traces. If you remove this field, agents may keep the destination.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_traces: Option<TelemetryConnection>,
+    /// Where agents with the capability `ReportsOwnLogs` send their own
+    /// logs. If you remove this field, agents may keep the destination.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_logs: Option<TelemetryConnection>,
+    /// Further destinations, at most 16, for agents with the capability
+    /// `AcceptsOtherConnectionSettings`. If you remove an entry, agents may
+    /// keep the destination.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["name".into()]))]
+    pub other_connections: Vec<OtherConnection>,
+}
+
+/// Where agents send one signal of their own telemetry.
+#[derive(Clone, Debug, Deserialize, Eq, KubeSchema, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TelemetryConnection {
+    /// The complete URL of an OTLP/HTTP receiver, with its path, such as
+    /// `https://otlp.example.com:4318/v1/metrics`. Agents may refuse `http`.
+    /// At most 2048 characters.
+    #[schemars(length(min = 1, max = 2048))]
+    #[x_kube(validation = Rule::new("self.matches('^https?://[^/?#@[:space:][:cntrl:]]+/[^#[:space:][:cntrl:]]*$')")
+        .message("endpoint: must be an https or http URL with a path such as https://otlp.example.com:4318/v1/metrics, without user or fragment"))]
+    pub endpoint: String,
+    /// Credentials, TLS and proxy.
+    #[serde(flatten)]
+    pub options: ConnectionOptions,
+}
+
+/// A destination whose purpose the agent defines.
+#[derive(Clone, Debug, Deserialize, Eq, KubeSchema, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct OtherConnection {
+    /// The name by which the agent knows the destination, such as the name of
+    /// an exporter. It has 1 to 253 characters and is unique in this list.
+    #[schemars(length(min = 1, max = 253))]
+    pub name: String,
+    /// A URL, host and port, or another address that the agent understands, of
+    /// at most 2048 characters. If absent, the agent keeps its current one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 2048))]
+    pub endpoint: String,
+    /// Further settings that the agent defines: at most 32, each of at most
+    /// 1024 characters. Do not use this field for secrets.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[x_kube(merge_strategy = MapMerge::Atomic)]
+    #[schemars(extend("maxProperties" = 32, "additionalProperties" = {"type": "string", "maxLength": 1024}))]
+    pub other_settings: BTreeMap<String, String>,
+    /// Credentials, TLS and proxy.
+    #[serde(flatten)]
+    pub options: ConnectionOptions,
+}
+
+/// The settings that every kind of connection has.
+#[derive(Clone, Debug, Deserialize, Eq, KubeSchema, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ConnectionOptions {
+    /// HTTP headers that the agent sends when it connects, in this order. At
+    /// most 16.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub headers: Vec<SettingsHeader>,
+    /// The client certificate of the agent. If absent, the agent gets none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<ClientCertificate>,
+    /// How the agent verifies the server. Default for `opamp`: with the CAs of
+    /// its system and, if the endpoint is this operator's own listener, with
+    /// the CA of the listener's certificate. Default for other destinations:
+    /// the agent keeps its current setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<TlsSettings>,
+    /// The proxy through which the agent connects. If absent, the agent keeps
+    /// its current setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<ProxySettings>,
 }
 
 /// How agents connect to this operator.
@@ -67,24 +162,9 @@ pub struct OpampConnection {
     #[x_kube(validation = Rule::new("self.matches('^(wss?|https?)://[^/?#@[:space:][:cntrl:]]+(/[^#[:space:][:cntrl:]]*)?$')")
         .message("endpoint: must be a ws, wss, http or https URL such as wss://opamp.example.com:4320/v1/opamp, without user or fragment"))]
     pub endpoint: String,
-    /// HTTP headers that the agent sends when it connects, in this order. At
-    /// most 16.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 16))]
-    #[x_kube(merge_strategy = ListMerge::Atomic)]
-    pub headers: Vec<SettingsHeader>,
-    /// The client certificate of the agent. If absent, the agent uses none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub certificate: Option<ClientCertificate>,
-    /// How the agent verifies the server if the endpoint uses `wss` or `https`.
-    /// Default: with the CAs of its system. If the endpoint is this operator's
-    /// own listener, also with the CA of the listener's certificate.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tls: Option<TlsSettings>,
-    /// The proxy through which the agent connects. If absent, the agent keeps
-    /// its current setting.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub proxy: Option<ProxySettings>,
+    /// Credentials, TLS and proxy.
+    #[serde(flatten)]
+    pub options: ConnectionOptions,
     /// How often the agent sends a heartbeat, in hours, minutes and seconds;
     /// from `1s` to `24h`. With `0s`, agents on WebSockets send none.
     /// Default: `30s`.
@@ -185,8 +265,8 @@ pub struct TlsSettings {
     /// The CA certificates that the agent trusts, in PEM format. When they
     /// change, agents are offered the new ones at once. Set this field if a
     /// proxy in front of the operator has a certificate from a private CA.
-    /// Default: the CAs of the agent's system, and the CA of the operator's own
-    /// listener.
+    /// Default: the CAs of the agent's system and, for `opamp`, the CA of the
+    /// operator's own listener.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_from: Option<CaSource>,
     /// Whether the agent also trusts the CAs of its system.

@@ -7,6 +7,7 @@ pub mod agent;
 mod agent_connection;
 pub mod agent_fleet;
 pub mod agent_package;
+pub mod command;
 pub mod condition;
 pub mod connection_settings;
 pub mod crds;

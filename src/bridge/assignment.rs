@@ -17,7 +17,7 @@ use crate::{
         Assignment, AssignmentInput, AssignmentOutcome, FleetEntry, FleetSnapshot, LoadedRevision, UnmatchedReason,
         offers::connection_settings::MemberConnectionSettings,
     },
-    revisions::{connection_settings::RevisionCertificate, revision::RevisionHash},
+    revisions::revision::RevisionHash,
 };
 
 /// How long the status does not show a state that will probably change soon: the agent has not sent its description
@@ -62,7 +62,7 @@ impl DesiredConnectionSettings<'_> {
     pub fn certificate_requests(&self) -> Option<CertificateRequests> {
         match self {
             Self::Undetermined => None,
-            Self::Settings { connection, .. } if connection.settings.certificate == RevisionCertificate::Issued => {
+            Self::Settings { connection, .. } if connection.settings.issues_certificates() => {
                 Some(CertificateRequests::Served)
             }
             Self::Settings { .. } | Self::Nothing => Some(CertificateRequests::NotServed),

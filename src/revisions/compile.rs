@@ -47,7 +47,7 @@ impl FleetInput for ConnectionSettings {
     }
 
     fn references(&self) -> BTreeSet<SourceReference> {
-        to_revision_settings("", &self.spec.opamp).iter().flat_map(RevisionConnectionSettings::references).collect()
+        to_revision_settings("", &self.spec).iter().flat_map(RevisionConnectionSettings::references).collect()
     }
 }
 
@@ -154,7 +154,7 @@ fn compile_settings(
 ) -> Result<Option<RevisionConnectionSettings>, FleetFault> {
     let Some(name) = ConnectionSettings::named_by(fleet).pop() else { return Ok(None) };
     let missing = || (FleetReason::ConnectionSettingsNotFound, format!("ConnectionSettings {name} does not exist"));
-    let settings = to_revision_settings(name, &named.connection_settings.get(name).ok_or_else(missing)?.spec.opamp);
+    let settings = to_revision_settings(name, &named.connection_settings.get(name).ok_or_else(missing)?.spec);
     settings.map(Some).map_err(|error| (FleetReason::ConnectionSettingsNotReady, not_ready_message(name, &error)))
 }
 

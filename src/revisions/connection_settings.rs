@@ -1,15 +1,17 @@
-//! The OpAMP connection settings of a fleet, as stored in a revision.
+//! The connection settings of a fleet, as stored in a revision.
 //!
 //! A revision contains references to credentials, not their values. The operator therefore offers a rotated token
 //! immediately and without a new revision, and a rollback does not restore an old token.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
+use opamp::{messages::AgentCapabilities as Capability, offers::connection_settings::DestinationKind};
 use serde::{Deserialize, Serialize};
 
 use crate::api::{
     connection_settings::{
-        CertificateSource, ClientCertificate, OpampConnection, SettingsHeader, SystemCas, TlsSettings, TlsVersion,
+        CertificateSource, ClientCertificate, ConnectionOptions, ConnectionSettingsSpec, OtherConnection,
+        SettingsHeader, SystemCas, TelemetryConnection, TlsSettings, TlsVersion,
     },
     remote_config::KeyReference,
 };
@@ -75,28 +77,47 @@ impl fmt::Display for SourceReference {
     }
 }
 
-/// A copy of `spec.opamp` of a `ConnectionSettings` object, as stored in a revision.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+/// A copy of the spec of a `ConnectionSettings` object, as stored in a revision.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RevisionConnectionSettings {
     /// The name of the `ConnectionSettings` object.
     pub name: String,
-    /// The URL of the server.
+    /// The connection to the OpAMP server.
+    #[serde(flatten)]
+    pub opamp: Option<RevisionConnection>,
+    /// The heartbeat interval of that connection in seconds. 0 disables heartbeats.
+    pub heartbeat_seconds: u64,
+    /// The destination of the agent's own metrics.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_metrics: Option<RevisionConnection>,
+    /// The destination of the agent's own traces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_traces: Option<RevisionConnection>,
+    /// The destination of the agent's own logs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_logs: Option<RevisionConnection>,
+    /// The other destinations by name, each with its `otherSettings`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub other_connections: BTreeMap<String, (RevisionConnection, BTreeMap<String, String>)>,
+}
+
+/// How an agent connects to one server.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct RevisionConnection {
+    /// The address of the server.
     pub endpoint: String,
     /// The HTTP headers, in the order in which the agent sends them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<RevisionHeader>,
     /// The client certificate that the agent uses.
     pub certificate: RevisionCertificate,
-    /// How the agent verifies the server. If `None`, the agent trusts its system's CAs and, for this operator's own
-    /// listener, the CA of the listener's certificate.
+    /// How the agent verifies the server. If `None`, the default of [`ConnectionOptions::tls`] applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<RevisionTls>,
     /// The proxy that the agent connects through. If `None`, the agent keeps its current proxy settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<RevisionProxy>,
-    /// The heartbeat interval in seconds. 0 disables heartbeats.
-    pub heartbeat_seconds: u64,
 }
 
 /// An HTTP header.
@@ -218,9 +239,8 @@ impl CredentialUse<'_> {
     }
 }
 
-impl RevisionConnectionSettings {
-    /// Returns all parts of the settings that refer to credentials.
-    pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
+impl RevisionConnection {
+    fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
         let connect_headers = self.proxy.iter().flat_map(|proxy| &proxy.connect_headers);
         let headers = self.headers.iter().chain(connect_headers).filter_map(RevisionHeader::credential_use);
         let certificate = match &self.certificate {
@@ -229,6 +249,44 @@ impl RevisionConnectionSettings {
         };
         let authorities = self.tls.as_ref().and_then(|tls| tls.authorities.as_ref()).map(CredentialUse::Authorities);
         headers.chain(certificate).chain(authorities)
+    }
+}
+
+impl RevisionConnectionSettings {
+    /// Returns all connections except the one to the OpAMP server.
+    pub fn destinations(&self) -> impl Iterator<Item = (DestinationKind, &RevisionConnection)> {
+        let own = [
+            (DestinationKind::OwnMetrics, &self.own_metrics),
+            (DestinationKind::OwnTraces, &self.own_traces),
+            (DestinationKind::OwnLogs, &self.own_logs),
+        ];
+        let others = self.other_connections.iter().map(|(name, (connection, settings))| {
+            (DestinationKind::Other { name: name.clone(), settings: settings.clone() }, connection)
+        });
+        own.into_iter().filter_map(|(kind, connection)| Some((kind, connection.as_ref()?))).chain(others)
+    }
+
+    /// Returns the capabilities for the sections that are new or differ from the previous settings.
+    #[must_use]
+    pub fn changed_sections(&self, previous: Option<&Self>) -> Vec<Capability> {
+        let has_same_opamp =
+            previous.is_some_and(|it| it.opamp == self.opamp && it.heartbeat_seconds == self.heartbeat_seconds);
+        let opamp = (self.opamp.is_some() && !has_same_opamp).then_some(Capability::AcceptsOpAmpConnectionSettings);
+        let known: Vec<_> = previous.into_iter().flat_map(Self::destinations).collect();
+        let changed = self.destinations().filter(|destination| !known.contains(destination));
+        changed.map(|(kind, _)| kind.capability()).chain(opamp).collect()
+    }
+
+    /// Returns whether the operator issues a certificate to each agent.
+    #[must_use]
+    pub fn issues_certificates(&self) -> bool {
+        self.opamp.as_ref().is_some_and(|opamp| opamp.certificate == RevisionCertificate::Issued)
+    }
+
+    /// Returns all parts of the settings that refer to credentials.
+    pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
+        let destinations = self.destinations().map(|(_, connection)| connection);
+        self.opamp.iter().chain(destinations).flat_map(RevisionConnection::credential_uses)
     }
 
     /// Returns all references to credentials.
@@ -245,18 +303,32 @@ impl RevisionConnectionSettings {
 
 /// Copies all settings from the spec and fills in defaults. Returns a message if the spec is incomplete. The CRD
 /// rejects such a spec, but an object may be older than its rules.
-pub fn to_revision_settings(name: &str, spec: &OpampConnection) -> Result<RevisionConnectionSettings, String> {
+pub fn to_revision_settings(name: &str, spec: &ConnectionSettingsSpec) -> Result<RevisionConnectionSettings, String> {
+    let own = |own: &TelemetryConnection| connection(&own.endpoint, &own.options);
+    let other = |OtherConnection { name, endpoint, other_settings, options }: &OtherConnection| {
+        connection(endpoint, options).map(|connection| (name.clone(), (connection, other_settings.clone())))
+    };
+    Ok(RevisionConnectionSettings {
+        name: name.into(),
+        opamp: spec.opamp.as_ref().map(|opamp| connection(&opamp.endpoint, &opamp.options)).transpose()?,
+        heartbeat_seconds: spec.opamp.as_ref().map_or(0, |opamp| opamp.heartbeat_interval().as_secs()),
+        own_metrics: spec.own_metrics.as_ref().map(own).transpose()?,
+        own_traces: spec.own_traces.as_ref().map(own).transpose()?,
+        own_logs: spec.own_logs.as_ref().map(own).transpose()?,
+        other_connections: spec.other_connections.iter().map(other).collect::<Result<_, _>>()?,
+    })
+}
+
+fn connection(endpoint: &str, spec: &ConnectionOptions) -> Result<RevisionConnection, String> {
     let proxy = spec.proxy.as_ref().map(|proxy| {
         headers(&proxy.connect_headers).map(|connect_headers| RevisionProxy { url: proxy.url.clone(), connect_headers })
     });
-    Ok(RevisionConnectionSettings {
-        name: name.into(),
-        endpoint: spec.endpoint.clone(),
+    Ok(RevisionConnection {
+        endpoint: endpoint.into(),
         headers: headers(&spec.headers)?,
         certificate: spec.certificate.as_ref().map_or(Ok(RevisionCertificate::None), certificate)?,
         tls: spec.tls.as_ref().map(tls).transpose()?,
         proxy: proxy.transpose()?,
-        heartbeat_seconds: spec.heartbeat_interval().as_secs(),
     })
 }
 
@@ -313,7 +385,7 @@ mod tests {
     use super::*;
 
     fn converted(spec: Value) -> Result<RevisionConnectionSettings, String> {
-        to_revision_settings("edge", &serde_json::from_value(spec).expect("a spec"))
+        to_revision_settings("edge", &serde_json::from_value(Value::from_iter([("opamp", spec)])).expect("a spec"))
     }
 
     #[test]
@@ -321,12 +393,15 @@ mod tests {
         let settings = converted(json!({"endpoint": "wss://a"})).expect("it is complete");
         let expected = RevisionConnectionSettings {
             name: "edge".into(),
-            endpoint: "wss://a".into(),
-            headers: Vec::new(),
-            certificate: RevisionCertificate::None,
-            tls: None,
-            proxy: None,
+            opamp: Some(RevisionConnection {
+                endpoint: "wss://a".into(),
+                headers: Vec::new(),
+                certificate: RevisionCertificate::None,
+                tls: None,
+                proxy: None,
+            }),
             heartbeat_seconds: 30,
+            ..RevisionConnectionSettings::default()
         };
         assert_eq!(settings, expected);
     }
@@ -350,22 +425,25 @@ mod tests {
         let token = SourceReference::secret("edge-token", "header");
         let expected = RevisionConnectionSettings {
             name: "edge".into(),
-            endpoint: "wss://a".into(),
-            headers: vec![
-                literal("X", "1"),
-                RevisionHeader { name: "Authorization".into(), value: HeaderValue::Reference(token) },
-            ],
-            certificate: RevisionCertificate::Secret("client".into()),
-            tls: Some(RevisionTls {
-                authorities: Some(SourceReference::secret("corp-ca", "ca.crt")),
-                system_authorities: SystemCas::Ignored,
-                min_version: Some("1.2".into()),
-                max_version: Some("1.3".into()),
-                cipher_suites: vec!["TLS_AES_128_GCM_SHA256".into()],
-                verification: RevisionVerification::Skipped,
+            opamp: Some(RevisionConnection {
+                endpoint: "wss://a".into(),
+                headers: vec![
+                    literal("X", "1"),
+                    RevisionHeader { name: "Authorization".into(), value: HeaderValue::Reference(token) },
+                ],
+                certificate: RevisionCertificate::Secret("client".into()),
+                tls: Some(RevisionTls {
+                    authorities: Some(SourceReference::secret("corp-ca", "ca.crt")),
+                    system_authorities: SystemCas::Ignored,
+                    min_version: Some("1.2".into()),
+                    max_version: Some("1.3".into()),
+                    cipher_suites: vec!["TLS_AES_128_GCM_SHA256".into()],
+                    verification: RevisionVerification::Skipped,
+                }),
+                proxy: Some(RevisionProxy { url: "127.0.0.1:8443".into(), connect_headers: vec![literal("Y", "2")] }),
             }),
-            proxy: Some(RevisionProxy { url: "127.0.0.1:8443".into(), connect_headers: vec![literal("Y", "2")] }),
             heartbeat_seconds: 90,
+            ..RevisionConnectionSettings::default()
         };
         assert_eq!(settings, expected);
     }
@@ -381,7 +459,11 @@ mod tests {
             ("none wanted", json!({"systemCAs": "Ignored"}), Ignored),
         ] {
             let settings = converted(json!({"endpoint": "wss://a", "tls": tls})).expect("it is complete");
-            assert_eq!(settings.tls.map(|tls| tls.system_authorities), Some(expected), "{case}");
+            assert_eq!(
+                settings.opamp.and_then(|opamp| opamp.tls).map(|tls| tls.system_authorities),
+                Some(expected),
+                "{case}"
+            );
         }
     }
 

@@ -52,7 +52,7 @@ pub struct Revision {
     pub version: CanonicalVersion,
     /// One entry for each `RemoteConfig` of the fleet, in the order of the fleet's spec.
     pub entries: Vec<RevisionEntry>,
-    /// The OpAMP connection settings for the agents. `None` leaves their connection unchanged. Omitted if `None`, so
+    /// The connection settings for the agents. `None` leaves their connection unchanged. Omitted if `None`, so
     /// that revisions without settings keep their hashes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub opamp: Option<RevisionConnectionSettings>,
@@ -232,8 +232,8 @@ mod tests {
             selector::{AttributeOperator, AttributeRequirement},
         },
         revisions::connection_settings::{
-            HeaderValue, RevisionCertificate, RevisionHeader, RevisionProxy, RevisionTls, RevisionVerification,
-            SourceReference,
+            HeaderValue, RevisionCertificate, RevisionConnection, RevisionHeader, RevisionProxy, RevisionTls,
+            RevisionVerification, SourceReference,
         },
     };
 
@@ -318,22 +318,25 @@ mod tests {
         let header = |name: &str, value| RevisionHeader { name: name.into(), value };
         RevisionConnectionSettings {
             name: "edge".into(),
-            endpoint: "wss://a".into(),
-            headers: vec![
-                header("X", HeaderValue::Literal("1".into())),
-                header("Authorization", HeaderValue::Reference(secret("edge-token", "header"))),
-            ],
-            certificate: RevisionCertificate::Secret("client".into()),
-            tls: Some(RevisionTls {
-                authorities: None,
-                system_authorities: SystemCas::Trusted,
-                min_version: None,
-                max_version: None,
-                cipher_suites: Vec::new(),
-                verification: RevisionVerification::Required,
+            opamp: Some(RevisionConnection {
+                endpoint: "wss://a".into(),
+                headers: vec![
+                    header("X", HeaderValue::Literal("1".into())),
+                    header("Authorization", HeaderValue::Reference(secret("edge-token", "header"))),
+                ],
+                certificate: RevisionCertificate::Secret("client".into()),
+                tls: Some(RevisionTls {
+                    authorities: None,
+                    system_authorities: SystemCas::Trusted,
+                    min_version: None,
+                    max_version: None,
+                    cipher_suites: Vec::new(),
+                    verification: RevisionVerification::Required,
+                }),
+                proxy: Some(RevisionProxy { url: "127.0.0.1:8443".into(), connect_headers: Vec::new() }),
             }),
-            proxy: Some(RevisionProxy { url: "127.0.0.1:8443".into(), connect_headers: Vec::new() }),
             heartbeat_seconds: 30,
+            ..RevisionConnectionSettings::default()
         }
     }
 

@@ -67,14 +67,19 @@ impl Supervisor {
     /// Starts it with the documented `supervisor.yaml`, except for the operator's address. It merges `local_file` with the
     /// files from the operator.
     pub async fn start(folder: &Path, operator: SocketAddr, local_file: Option<&str>) -> Self {
-        Self::start_in(Arc::new(PLACE.lock().await), folder, operator, local_file).await
+        Self::start_in(Arc::new(PLACE.lock().await), folder, operator, local_file, &[]).await
+    }
+
+    /// Starts it with the documented `supervisor.yaml` and these further capabilities.
+    pub async fn start_with(folder: &Path, operator: SocketAddr, capabilities: &[&str]) -> Self {
+        Self::start_in(Arc::new(PLACE.lock().await), folder, operator, None, capabilities).await
     }
 
     /// Starts one more. The collectors that already run must not use the default ports.
     pub async fn beside(&self, name: &str, operator: SocketAddr) -> Self {
         let folder = self.folder.join(name);
         fs::create_dir(&folder).expect("a folder for the supervisor");
-        Self::start_in(Arc::clone(&self.place), &folder, operator, None).await
+        Self::start_in(Arc::clone(&self.place), &folder, operator, None, &[]).await
     }
 
     async fn start_in(
@@ -82,6 +87,7 @@ impl Supervisor {
         folder: &Path,
         operator: SocketAddr,
         local_file: Option<&str>,
+        capabilities: &[&str],
     ) -> Self {
         wait_for("the ports of the previous collector are free", Duration::from_secs(30), async || {
             PORTS
@@ -91,6 +97,9 @@ impl Supervisor {
         })
         .await;
         let mut configuration = readme_configuration().replace("127.0.0.1:4320", &operator.to_string());
+        for name in capabilities {
+            configuration = configuration.replace("\ncapabilities:\n", &format!("\ncapabilities:\n  {name}: true\n"));
+        }
         if let Some(text) = local_file {
             fs::write(folder.join("local.yaml"), text).expect("the local file is written");
             configuration = configuration.replace("\nagent:\n", "\nagent:\n  config_files: [local.yaml]\n");

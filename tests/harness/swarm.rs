@@ -167,12 +167,22 @@ pub struct AgentIdentity {
     pub error: String,
     /// The headers that it connects with.
     pub headers: BTreeMap<String, String>,
+    /// The number of restart commands that it got.
+    pub restarts: usize,
+    /// The settings that it got for its own metrics and other destinations, as text.
+    pub destinations: String,
 }
 
 impl Agents {
     /// With another option of the program.
     pub fn with(mut self, option: &str, value: &str) -> Self {
         self.arguments.extend([option.to_owned(), value.to_owned()]);
+        self
+    }
+
+    /// With an option of the program that has no value.
+    pub fn flag(mut self, option: &str) -> Self {
+        self.arguments.push(option.to_owned());
         self
     }
 

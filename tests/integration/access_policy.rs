@@ -34,6 +34,18 @@ kind: ClusterRoleBinding
 metadata: {name: agent-approver}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: agent-approver}
 subjects: [{kind: User, name: approver, apiGroup: rbac.authorization.k8s.io}]
+---
+# kubectl reads a status before it patches it. The operator does not.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: status-reader}
+rules: [{apiGroups: [opamp.dev], resources: [agents/status], verbs: [get]}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: status-reader}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: status-reader}
+subjects: [{kind: ServiceAccount, name: opamp-operator, namespace: opamp-system}]
 ";
 
 fn agent(number: usize, access: Option<&str>) -> String {
@@ -74,6 +86,13 @@ impl Cluster {
         self.0.try_kubectl(&["-n", "telemetry", "patch", "agent", &name, "--type=merge", "-p", change, who], "")
     }
 
+    fn patch_status(&self, who: &str, number: usize, change: &str) -> Result<String, String> {
+        let name = name(number);
+        let patch =
+            ["-n", "telemetry", "patch", "agent", &name, "--subresource=status", "--type=merge", "-p", change, who];
+        self.0.try_kubectl(&patch, "")
+    }
+
     fn delete(&self, who: &str, number: usize) -> Result<String, String> {
         self.0.try_kubectl(&["-n", "telemetry", "delete", "agent", &name(number), who], "")
     }
@@ -110,6 +129,11 @@ async fn only_users_with_the_approve_verb_can_change_agent_access() {
             cluster.create(who, first + 1, None, &[]).expect("as before");
             cluster.delete(who, first + 1).unwrap_or_else(|error| panic!("{}: {error}", case("delete")));
         }
+        cluster.create(OPERATOR, 30, None, &[]).expect("as before");
+        let approval = r#"{"status": {"approvedAs": "another"}}"#;
+        assert_refused("move an approval", cluster.patch_status(EDITOR, 30, approval));
+        cluster.patch_status(OPERATOR, 30, approval).expect("the operator moves approvals");
+        cluster.patch_status(EDITOR, 30, r#"{"status": {"fleet": "edge"}}"#).expect("another field");
     }
 }
 

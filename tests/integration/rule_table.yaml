@@ -300,9 +300,25 @@
     change: {spec: {opamp: {proxy: {url: "127.0.0.1:8443"}}}}
   - case: no heartbeats
     change: {spec: {opamp: {heartbeatInterval: 0s}}}
-  - case: no opamp
+  - case: no section
     change: {spec: {opamp: null}}
-    schema: "spec.opamp: Required value"
+    rule: "set at least one of opamp, ownMetrics, ownTraces, ownLogs and otherConnections"
+  - case: only destinations
+    change: {spec: {opamp: null, ownLogs: {endpoint: "http://h/v1/logs"}, otherConnections: [{name: kafka, endpoint: "h:9092", otherSettings: {topic: logs}}]}}
+  - case: own telemetry without a scheme
+    change: {spec: {ownMetrics: {endpoint: "collector:4317"}}}
+    rule: "endpoint: must be an https or http URL with a path such as https://otlp.example.com:4318/v1/metrics, without user or fragment"
+  - case: own telemetry without a path
+    change: {spec: {ownTraces: {endpoint: "https://collector:4318"}}}
+    rule: "endpoint: must be an https or http URL with a path such as https://otlp.example.com:4318/v1/metrics, without user or fragment"
+  - case: two destinations with one name
+    change: {spec: {otherConnections: [{name: kafka}, {name: kafka}]}}
+    schema: "Duplicate value"
+  - case: an issued certificate for OpAMP and a destination
+    change: {spec: {opamp: {certificate: {source: Issued}}, ownLogs: {endpoint: "https://h/v1/logs", certificate: {source: Issued}}}}
+  - case: an issued certificate only for a destination
+    change: {spec: {otherConnections: [{name: kafka, certificate: {source: Issued}}]}}
+    rule: "a destination can use the certificate source Issued only if opamp uses it, too"
   - case: no endpoint
     change: {spec: {opamp: {endpoint: ""}}}
     schema: "should be at least 1 chars long"
@@ -370,6 +386,11 @@
   - case: a wish whose time is none
     change: {spec: {reoffer: {requestedAt: now}}}
     schema: "spec.reoffer.requestedAt"
+  - case: commands
+    change: {spec: {restart: {requestedAt: "2026-11-29T12:00:00Z", spreadOver: 1h30m}, reidentify: {requestedAt: "2026-11-29T12:00:00Z"}}}
+  - case: a restart spread over days
+    change: {spec: {restart: {requestedAt: "2026-11-29T12:00:00Z", spreadOver: 2d}}}
+    rule: "spreadOver: must be hours, minutes and seconds such as 10m or 1h30m"
   - case: a name that is no UUID
     change: {metadata: {name: my-agent}}
     rule: "metadata.name: the name of an Agent must be its instance_uid, a UUID in lower case; the operator creates Agents when they first report"

@@ -14,11 +14,14 @@ spec:
     - apiGroups: [opamp.dev]
       apiVersions: ["*"]
       operations: [CREATE, UPDATE, DELETE]
-      resources: [agents]
+      resources: [agents, agents/status]
   # Allows the deletion of a namespace that contains a denied agent.
   matchConditions:
   - name: not-namespace-deletion
     expression: "request.operation != 'DELETE' || request.userInfo.username != 'system:serviceaccount:kube-system:namespace-controller'"
+  # The operator moves an approval to a new instance UID with `status.approvedAs`.
+  - name: not-status-from-the-operator
+    expression: "request.?subResource.orValue('') != 'status' || request.userInfo.username != 'system:serviceaccount:{{ .Release.Namespace }}:{{ include "opamp-operator.serviceAccount" . }}'"
   variables:
   - name: now
     expression: "object == null ? '' : object.?spec.?access.orValue('')"
@@ -27,11 +30,12 @@ spec:
   validations:
   # Includes DELETE, because the operator would create a deleted Agent again without `spec.access`.
   - expression: >-
-      (request.operation == 'DELETE' ? !(variables.was in ['Denied', 'Revoked']) : variables.now == variables.was) ||
+      (request.operation == 'DELETE' ? !(variables.was in ['Denied', 'Revoked']) : variables.now == variables.was &&
+      (oldObject == null || object.?status.?approvedAs.orValue('') == oldObject.?status.?approvedAs.orValue(''))) ||
       authorizer.group('opamp.dev').resource('agents').namespace(request.namespace).name(request.name).check('approve').allowed()
     reason: Forbidden
     messageExpression: >-
-      'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access, or delete an agent that is denied or revoked; '
+      'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access or status.approvedAs, or delete an agent that is denied or revoked; '
       + request.userInfo.username + ' is not one. See: kubectl auth can-i approve agents.opamp.dev -n ' + request.namespace
 ---
 apiVersion: admissionregistration.k8s.io/v1

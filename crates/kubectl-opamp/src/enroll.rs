@@ -92,9 +92,11 @@ async fn set_server(
     cluster: &Cluster<'_>,
 ) -> Result<()> {
     let endpoint = match (&arguments.endpoint, &fleet.spec.connection_settings) {
-        (None, Some(settings)) => {
-            Some(get::<ConnectionSettings>(&cluster.beside(fleet), &settings.name).await?.spec.opamp.endpoint)
-        }
+        (None, Some(settings)) => get::<ConnectionSettings>(&cluster.beside(fleet), &settings.name)
+            .await?
+            .spec
+            .opamp
+            .map(|opamp| opamp.endpoint),
         (endpoint, _) => endpoint.clone(),
     };
     let endpoint = endpoint.context("the fleet names no endpoint; add --endpoint wss://HOST:4320/v1/opamp")?;

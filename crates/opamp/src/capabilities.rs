@@ -13,6 +13,13 @@ impl CapabilitySet {
         Self(bits)
     }
 
+    /// Reads the result of [`Self::names`]. Ignores unknown capabilities.
+    #[must_use]
+    pub fn from_names(names: &[String]) -> Self {
+        let known = names.iter().filter_map(|name| Capability::from_str_name(&format!("AgentCapabilities_{name}")));
+        Self(known.fold(0, |all, capability| all | capability as u64))
+    }
+
     /// Returns the value of the field `capabilities`.
     #[must_use]
     pub const fn bits(self) -> u64 {

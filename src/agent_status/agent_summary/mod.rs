@@ -3,26 +3,28 @@
 mod attributes;
 mod interner;
 pub mod progress;
+mod requests;
 
 use std::{net::SocketAddr, sync::Arc};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use kube::Resource;
-use opamp::{InstanceUid, offers::OfferHash};
+use opamp::{InstanceUid, capabilities::CapabilitySet, messages::AgentCapabilities as Capability, offers::OfferHash};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 pub(crate) use self::interner::Interner;
+use self::requests::ObservedSpec;
 pub use self::{
     attributes::InternedAttributes,
     progress::{FAILURE_LIMIT, OfferProgress},
+    requests::RequestsSummary,
 };
 use super::encoding::parse_hex;
 use crate::api::{
     agent::{
         Access, Agent, AgentConnectionSettings, AgentStatus, AgentTransport, CertificateStatus, ConnectionStatus,
-        REVOCATION_FINALIZER, Reoffer,
+        REVOCATION_FINALIZER,
     },
     condition::{ConditionStatus, ConditionType, find},
     identity::Identity,
@@ -50,7 +52,7 @@ pub struct AgentSummary {
     pub created: Option<Timestamp>,
     /// Whether a finalizer delays the deletion of the object.
     pub is_terminating: bool,
-    /// The user's decision whether the agent is admitted.
+    /// The user's decision whether the agent is admitted, including an approval of its previous instance UID.
     pub access: Option<Access>,
     /// The fleet that selects the agent now.
     pub fleet: Option<Arc<str>>,
@@ -92,6 +94,8 @@ pub struct AgentSummary {
     pub connection_settings: Option<Box<ConnectionSettingsSummary>>,
     /// Whether the agent accepts connection settings (capability `AcceptsOpAMPConnectionSettings`).
     pub accepts_connection_settings: bool,
+    /// The capabilities that this version knows.
+    pub capabilities: CapabilitySet,
     /// When `Accepted` last changed its status.
     pub accepted_since: Option<Timestamp>,
     /// Whether a finalizer keeps the object until the published revocation list contains the agent's certificates.
@@ -100,10 +104,8 @@ pub struct AgentSummary {
     pub revision: Option<RevisionSummary>,
     /// The Secret that stores the agent's effective configuration.
     pub effective_config: Option<Arc<str>>,
-    /// The user's last request to offer a failed configuration again.
-    pub reoffer_requested: Option<Timestamp>,
-    /// The last such request that was granted.
-    pub reoffer_granted: Option<Timestamp>,
+    /// The requests of users. `None` if the agent never had any.
+    pub requests: Option<Box<RequestsSummary>>,
 }
 
 /// Whether an agent is admitted.
@@ -270,13 +272,6 @@ pub(super) struct ObservedAgent {
     status: AgentStatus,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-struct ObservedSpec {
-    #[serde(default)]
-    access: Value,
-    reoffer: Option<Reoffer>,
-}
-
 fn client_key(connection: &ConnectionStatus) -> Option<String> {
     let address: SocketAddr = connection.remote_address.parse().ok()?;
     Some(Identity::parse(&connection.identity)?.client_key(address.ip()))
@@ -332,24 +327,26 @@ pub(super) fn summarise(
     ObservedAgent { metadata, spec, status }: ObservedAgent,
     interner: &mut Interner,
 ) -> Option<AgentSummary> {
-    let progress = OfferProgress::of(&status);
-    let (connection, remote_config) = (status.connection.as_ref(), status.remote_config.unwrap_or_default());
-    let has_capability = |name: &str| status.capabilities.iter().any(|capability| capability == name);
+    let (uid, progress) = (instance_uid_from_name(&metadata)?, OfferProgress::of(&status));
+    let (access, capabilities) = (spec.access(&status), CapabilitySet::from_names(&status.capabilities));
+    let (connection, remote_config) = (status.connection.as_ref(), status.remote_config.clone().unwrap_or_default());
     let mut condition = |kind| summarise_condition(&status.conditions, kind, interner);
     Some(AgentSummary {
-        uid: instance_uid_from_name(&metadata)?,
+        uid,
+        requests: spec.requests(uid, metadata.generation, &status),
         is_matched: condition(ConditionType::Matched).is_some_and(|it| it.status == ConditionStatus::True),
         connected: condition(ConditionType::Connected),
         healthy: condition(ConditionType::Healthy),
         config_applied: condition(ConditionType::ConfigApplied),
         packages: packages_reason(&status.conditions),
-        accepts_packages: has_capability("AcceptsPackages"),
+        accepts_packages: capabilities.has(Capability::AcceptsPackages),
         acceptance: acceptance(&status.conditions),
         accepted_since: find(&status.conditions, ConditionType::Accepted).map(|found| found.last_transition_time.0),
         progress,
         attributes: InternedAttributes::new(status.attributes.unwrap_or_default(), interner),
-        accepts_remote_config: has_capability("AcceptsRemoteConfig"),
-        accepts_connection_settings: has_capability("AcceptsOpAMPConnectionSettings"),
+        capabilities,
+        accepts_remote_config: capabilities.has(Capability::AcceptsRemoteConfig),
+        accepts_connection_settings: capabilities.has(Capability::AcceptsOpAmpConnectionSettings),
         namespace: interner.intern(metadata.namespace.as_deref().unwrap_or_default()),
         object_uid: metadata.uid.unwrap_or_default().into(),
         resource_version: metadata.resource_version.unwrap_or_default().into(),
@@ -357,8 +354,7 @@ pub(super) fn summarise(
         created: metadata.creation_timestamp.map(|time| time.0),
         is_terminating: metadata.deletion_timestamp.is_some(),
         is_held_for_revocation: metadata.finalizers.iter().flatten().any(|finalizer| finalizer == REVOCATION_FINALIZER),
-        // An unknown value denies the agent, because a newer version may use it to restrict access.
-        access: (!spec.access.is_null()).then(|| Access::deserialize(&spec.access).unwrap_or(Access::Denied)),
+        access,
         fleet: status.fleet.map(|name| interner.intern(&name)),
         last_fleet: status.last_fleet.map(|name| interner.intern(&name)),
         identity: connection.map(|connection| interner.intern(&connection.identity)),
@@ -370,8 +366,6 @@ pub(super) fn summarise(
         failed: remote_config.failed.and_then(|failed| parse_hex(&failed.hash)),
         revision: status.revision.map(|revision| RevisionSummary::new(revision, &status.conditions, interner)),
         effective_config: status.effective_config.and_then(|config| Some(interner.intern(&config.secret_ref?.name))),
-        reoffer_requested: spec.reoffer.map(|request| request.requested_at.0),
-        reoffer_granted: status.reoffer.map(|request| request.requested_at.0),
     })
 }
 

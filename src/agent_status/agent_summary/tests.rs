@@ -72,8 +72,8 @@ fn agent_summary_contains_all_required_status_fields() {
     let refusal = RefusedOffer { reason: "ConfigFailed", message: "no such exporter".into(), at };
     assert_eq!(summary.progress, OfferProgress::Refused(Box::new(refusal)));
     assert_eq!(summary.attributes.to_attributes().non_identifying.get("host.name"), Some("web-1"));
-    assert_eq!(summary.reoffer_requested, Some(time("2026-11-29T14:00:00Z")));
-    assert_eq!(summary.reoffer_granted, Some(time("2026-11-29T13:00:00Z")));
+    assert_eq!(summary.requests.as_ref().unwrap().reoffer_requested, Some(time("2026-11-29T14:00:00Z")));
+    assert_eq!(summary.requests.as_ref().unwrap().reoffer_granted, Some(time("2026-11-29T13:00:00Z")));
     assert_eq!(summary.healthy, None);
     assert_eq!(summary.identity.as_deref(), Some("token:telemetry/edge"));
     let certificate = summary.certificate.expect("a certificate");

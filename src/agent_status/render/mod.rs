@@ -91,6 +91,7 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
         // The view comes from the cache, which may be older than the status.
         reoffer: (view.reoffer_granted.max(previous.reoffer.as_ref().map(|last| last.requested_at.0)))
             .map(|requested_at| Reoffer { requested_at: Time(requested_at) }),
+        commands: previous.commands.clone(),
         conditions: conditions(view, &record, previous, context),
     }
 }

@@ -194,7 +194,8 @@ readiness_reasons! {
         Valid is Ready => "",
         /// The settings refer to a Secret, a ConfigMap or a key that does not
         /// exist. While a value is missing, agents are offered none of these
-        /// settings.
+        /// settings, except for `opamp` if it is complete and issues
+        /// certificates.
         ReferenceNotFound is Reconciling => "Create the missing object or key, or correct the reference. The operator notices the change by itself.",
         /// The settings refer to a ConfigMap or Secret that exists, but the
         /// operator cannot read it. The message gives the cause and the missing
@@ -391,6 +392,15 @@ agent_reasons! {
         /// The certificate expired before it was renewed. The agent must enroll
         /// again, with a credential that its fleet accepts.
         CertificateExpired is CertificateIssued False => "Check that the agent is running and renews its certificate. Give it an enrollment token if it has none.",
+        /// The operator has granted `spec.restart` and `spec.reidentify`. An
+        /// agent that polls gets the command with its next request.
+        CommandGranted is CommandSent True => "",
+        /// The command is due at the time in the message.
+        CommandScheduled is CommandSent False => "",
+        /// The command waits until the agent connects.
+        AgentOffline is CommandSent False => "Wait, or remove the request from the spec.",
+        /// The agent does not accept restart commands.
+        RestartUnsupported is CommandSent False => "Enable the capability AcceptsRestartCommand in the agent, or remove `spec.restart`.",
     }
 }
 

@@ -177,6 +177,7 @@ fn agent_tables() -> String {
             ConditionType::CertificateIssued,
             "the agent has the certificate that its connection settings request; present only if they request one",
         ),
+        (ConditionType::CommandSent, "the operator has sent the commands in the spec; `Ready` ignores this condition"),
     ] {
         write!(tables, "`{}`: {about}.\n\n", condition.as_str()).unwrap();
         tables.push_str("| reason | status | meaning | what to do |\n|---|---|---|---|\n");

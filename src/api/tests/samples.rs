@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::schema::schema_of;
 use crate::api::{
     agent_fleet::AgentFleet,
-    connection_settings::{ConnectionSettings, SettingsHeader},
+    connection_settings::{ConnectionOptions, ConnectionSettings, SettingsHeader},
     remote_config::{KeyReference, RemoteConfig},
 };
 
@@ -113,14 +113,20 @@ fn references(sample: &Value) -> Vec<(String, String, String)> {
 }
 
 fn references_of_settings(settings: ConnectionSettings) -> Vec<(String, String, String)> {
-    let opamp = settings.spec.opamp;
+    let spec = settings.spec;
+    let own = [spec.own_metrics, spec.own_traces, spec.own_logs].into_iter().flatten().map(|own| own.options);
+    let others = spec.other_connections.into_iter().map(|other| other.options);
+    own.chain(others).chain(spec.opamp.map(|opamp| opamp.options)).flat_map(references_of_connection).collect()
+}
+
+fn references_of_connection(options: ConnectionOptions) -> Vec<(String, String, String)> {
     let of = |kind: &str, key: KeyReference| (kind.to_owned(), key.name, key.key);
     let value = |header: SettingsHeader| header.value_from.map(|source| of("Secret", source.secret_key_ref));
-    let connect_headers = opamp.proxy.into_iter().flat_map(|proxy| proxy.connect_headers);
-    let headers = opamp.headers.into_iter().chain(connect_headers).filter_map(value);
-    let secret = opamp.certificate.and_then(|certificate| certificate.secret_ref);
+    let connect_headers = options.proxy.into_iter().flat_map(|proxy| proxy.connect_headers);
+    let headers = options.headers.into_iter().chain(connect_headers).filter_map(value);
+    let secret = options.certificate.and_then(|certificate| certificate.secret_ref);
     let certificate = secret.map(|secret| ("Secret".to_owned(), secret.name, "tls.crt".to_owned()));
-    let authorities = opamp.tls.and_then(|tls| tls.ca_from).into_iter().flat_map(|source| {
+    let authorities = options.tls.and_then(|tls| tls.ca_from).into_iter().flat_map(|source| {
         let config_map = source.config_map_key_ref.map(|key| of("ConfigMap", key));
         config_map.into_iter().chain(source.secret_key_ref.map(|key| of("Secret", key)))
     });

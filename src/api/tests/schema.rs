@@ -8,13 +8,13 @@ use crate::api::{
     remote_config::RemoteConfig,
 };
 
-/// Fields that can never need a third value, with the reason.
+/// Fields that can never need a third value, by the end of their path, with the reason.
 const BOOLEANS: &[(&str, &str)] = &[
     ("Agent.status.health.healthy", "OpAMP's ComponentHealth.healthy; not reported means no health at all"),
     ("Agent.status.revision.wasUnhealthy", "the rollout either considers the health or ignores it"),
     ("AgentFleet.spec.rollout.paused", "the field of this name in a Deployment"),
     ("AgentFleet.status.rollout.atOnce", "a rollout either uses the steps or skips them"),
-    ("ConnectionSettings.spec.opamp.tls.insecureSkipVerify", "OpAMP's field of this name"),
+    (".tls.insecureSkipVerify", "OpAMP's field of this name"),
 ];
 
 /// The maximum width of a description. `kubectl explain` breaks longer lines.
@@ -164,7 +164,7 @@ fn only_observed_generation_has_a_schema_default() {
 #[test]
 fn only_listed_fields_are_booleans() {
     assert_everywhere(|place| {
-        let listed = BOOLEANS.iter().any(|(path, _)| *path == place.path);
+        let listed = BOOLEANS.iter().any(|(path, _)| place.path.ends_with(path));
         (place.schema["type"] == "boolean" && !listed).then(|| "is a boolean".to_owned())
     });
 }

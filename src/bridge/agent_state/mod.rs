@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     agent_status::{
-        agent_summary::{Acceptance, AccessDenial, AgentSummary, RevisionSummary},
+        agent_summary::{Acceptance, AccessDenial, AgentSummary, RequestsSummary, RevisionSummary},
         retention::valid_object,
     },
     authentication::{audit::AccessOutcome, principal::Principal},
@@ -70,13 +70,15 @@ pub struct AgentState {
     pub previous_uid: Option<Box<PreviousUid>>,
     /// The agent's object in the cache. While there are two objects, the one that will be kept.
     pub object: Option<Arc<AgentSummary>>,
+    /// When the next command in that object is due.
+    pub next_command_at: Option<Box<Instant>>,
     pub approval: ApprovalWait,
     /// The last audit line about the current client: its outcome, and a digest of its fleet.
     pub last_audited: Option<(AccessOutcome, u32)>,
     /// Set while a user has denied or revoked the agent.
     pub denial: Option<AccessDenial>,
     /// Until then, another replica may still report that it serves the agent with this instance UID.
-    pub suspended_until: Option<Instant>,
+    pub suspended_until: Option<Box<Instant>>,
     /// Whether the agent's fleet admits it, or requires an approval first.
     pub fleet_acceptance: Acceptance,
     /// Whether the status that a previous process or another replica wrote has been read.
@@ -127,6 +129,7 @@ impl AgentState {
             candidates: Vec::new(),
             previous_uid: None,
             object,
+            next_command_at: None,
             approval: ApprovalWait::No,
             last_audited: None,
             denial: None,
@@ -178,6 +181,11 @@ impl AgentState {
     /// in their own namespace, and must not get the agent's status that way.
     fn claimed_namespace(&self) -> Option<&str> {
         self.object.as_ref().filter(|object| object.epoch() > 0).map(|object| &*object.namespace)
+    }
+
+    /// Returns the requests of users in the agent's object.
+    pub fn requests(&self) -> Option<&RequestsSummary> {
+        self.object.as_ref()?.requests.as_deref()
     }
 
     /// Returns the last revision that any replica has offered to the agent.
@@ -233,10 +241,8 @@ impl AgentState {
     /// Returns when to check the agent again, unless something else happens before.
     pub fn deadline(&self) -> Option<Instant> {
         let settings = self.connection_settings.as_ref().and_then(|settings| settings.recheck_at);
-        [self.session.deadline(), self.assignment.deadline(), settings, self.suspended_until]
-            .into_iter()
-            .flatten()
-            .min()
+        let [command, suspension] = [&self.next_command_at, &self.suspended_until].map(|at| at.as_deref().copied());
+        [self.session.deadline(), command, self.assignment.deadline(), settings, suspension].into_iter().flatten().min()
     }
 
     /// Returns the deadline if the caller must schedule it.

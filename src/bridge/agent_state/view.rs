@@ -37,7 +37,7 @@ impl AgentState {
             (self.admitting_fleet().map(AsRef::as_ref), self.session.record().effective_config.as_deref());
         // The status contains whole seconds.
         let whole_seconds = |time: Timestamp| Timestamp::from_second(time.as_second()).ok();
-        let reoffer = self.object.as_ref().and_then(|object| object.reoffer_requested.max(object.reoffer_granted));
+        let reoffer = self.requests().and_then(|requests| requests.reoffer_requested.max(requests.reoffer_granted));
         Some(AgentView {
             uid: self.session.uid(),
             namespace: namespace.unwrap_or(own_namespace).into(),

@@ -23,7 +23,6 @@ use crate::{
     },
     api::agent::{CertificateStatus, SecretName},
     fleets::{FleetEntry, offers::connection_settings::MemberConnectionSettings},
-    revisions::connection_settings::RevisionCertificate,
 };
 
 /// The offer for one agent, and the state of the certificate in it.
@@ -51,7 +50,7 @@ impl AgentSettings {
             offer = create_offer(settings, issued, recipient, |endpoint| inputs.authorities_of(endpoint));
         }
         let (mut issued, mut recheck_at) = (IssuedCertificateView::NotIssued, None);
-        if settings.settings.certificate == RevisionCertificate::Issued {
+        if settings.settings.issues_certificates() {
             (issued, recheck_at) = (issued_view(fleet, recipient, inputs), next_certificate_change(fleet, inputs));
         } else if let SettingsOffer::Offered(offer) = &mut offer {
             *offer = inputs.shared_offers.share(Arc::clone(offer));

@@ -10,15 +10,17 @@ use opamp::{
     messages::AgentCapabilities as Capability,
     offers::{
         EncodedOffer, OfferHash,
-        connection_settings::{Certificate, Confidential, OpampSettings, OpampTlsSettings, Recipient, Verification},
+        connection_settings::{
+            Certificate, Confidential, OpampSettings, OpampTlsSettings, Recipient, Verification, encode_offer,
+        },
     },
 };
 use parking_lot::Mutex;
 
 use crate::{
     certificates::certificate_secret::{AgentCertificate, IssuedCertificateBundle},
-    fleets::offers::connection_settings::{MemberConnectionSettings, ResolvedConnectionSettings},
-    revisions::{connection_settings::RevisionCertificate, revision::SecretContent},
+    fleets::offers::connection_settings::MemberConnectionSettings,
+    revisions::revision::SecretContent,
 };
 
 /// The connection settings that an agent is offered.
@@ -58,37 +60,38 @@ pub fn create_offer(
     recipient: Recipient,
     authorities_of: impl FnOnce(&str) -> Option<String>,
 ) -> SettingsOffer {
-    let issued = issued.filter(|_| connection.settings.certificate == RevisionCertificate::Issued);
-    // An agent that has requested a certificate accepts the settings that contain it, whatever capabilities it reports
-    // (AMB-32).
-    if issued.is_none() && !recipient.capabilities.has(Capability::AcceptsOpAmpConnectionSettings) {
-        return SettingsOffer::Nothing;
-    }
-    let offer = complete_settings(connection, issued)
-        .and_then(|settings| Ok(with_authorities(settings, authorities_of).offer(recipient)?));
-    match offer {
-        Ok(offer) => SettingsOffer::Offered(Arc::new(offer)),
-        Err(why) => SettingsOffer::Withheld(why.to_string().into()),
-    }
+    let issued = issued.filter(|_| connection.settings.issues_certificates());
+    let issued = issued.map(|(certificate, bundle)| certificate_of(certificate, bundle));
+    offer_sections(connection, issued.as_ref(), recipient, authorities_of)
+        .unwrap_or_else(|why| SettingsOffer::Withheld(why.to_string().into()))
 }
 
-/// Returns the settings of the fleet with the agent's certificate. An error is a text for the status.
-fn complete_settings(
+/// Offers the sections that the agent accepts. An error is a text for the status.
+fn offer_sections(
     connection: &MemberConnectionSettings,
-    issued: Option<(&AgentCertificate, &IssuedCertificateBundle)>,
-) -> Result<OpampSettings, Box<dyn Error>> {
-    match connection.resolve()? {
-        ResolvedConnectionSettings::Complete(settings) => Ok(settings),
-        ResolvedConnectionSettings::NeedsCertificate(personal) => {
-            let (certificate, bundle) = issued.ok_or("the certificate is being issued")?;
-            if certificate.private_key.is_some() && connection.secrets == SecretContent::Withheld {
-                let settings = &connection.settings.name;
-                let why = "which cannot be sent because the operator serves agents without TLS";
-                return Err(format!("ConnectionSettings {settings} contains a private key, {why}").into());
-            }
-            Ok(personal.with(certificate_of(certificate, bundle)))
-        }
+    issued: Option<&Certificate>,
+    recipient: Recipient,
+    authorities_of: impl FnOnce(&str) -> Option<String>,
+) -> Result<SettingsOffer, Box<dyn Error>> {
+    if issued.is_some_and(|issued| issued.private_key.is_some()) && connection.secrets == SecretContent::Withheld {
+        let settings = &connection.settings.name;
+        let why = "which cannot be sent because the operator serves agents without TLS";
+        return Err(format!("ConnectionSettings {settings} contains a private key, {why}").into());
     }
+    // An agent that has requested a certificate accepts the settings that contain it, whatever capabilities it reports
+    // (AMB-32).
+    let accepts_opamp = issued.is_some() || recipient.capabilities.has(Capability::AcceptsOpAmpConnectionSettings);
+    let opamp = if accepts_opamp { connection.opamp(issued)? } else { None };
+    let opamp = opamp.map(|opamp| with_authorities(opamp, authorities_of));
+    let destinations = match connection.destinations(recipient.capabilities, issued) {
+        // A missing value must not delay the renewal of a certificate. The agent keeps its destinations (CON-20).
+        Err(_) if issued.is_some() => Vec::new(),
+        destinations => destinations?,
+    };
+    if opamp.is_none() && destinations.is_empty() {
+        return Ok(SettingsOffer::Nothing);
+    }
+    Ok(SettingsOffer::Offered(Arc::new(encode_offer(opamp.as_ref(), &destinations, recipient)?)))
 }
 
 /// Adds the CAs of the server if they are known and the settings do not contain any.
@@ -131,7 +134,10 @@ mod tests {
             serial::Serial,
         },
         kubernetes::ObjectKey,
-        revisions::connection_settings::{HeaderValue, RevisionConnectionSettings, RevisionHeader, SourceReference},
+        revisions::connection_settings::{
+            HeaderValue, RevisionCertificate, RevisionConnection, RevisionConnectionSettings, RevisionHeader,
+            SourceReference,
+        },
     };
 
     const TAKES: u64 =
@@ -140,12 +146,15 @@ mod tests {
     fn connection(certificate: RevisionCertificate, secrets: SecretContent) -> MemberConnectionSettings {
         let settings = RevisionConnectionSettings {
             name: "edge".into(),
-            endpoint: "wss://opamp.example.com/v1/opamp".into(),
-            headers: Vec::new(),
-            certificate,
-            tls: None,
-            proxy: None,
+            opamp: Some(RevisionConnection {
+                endpoint: "wss://opamp.example.com/v1/opamp".into(),
+                headers: Vec::new(),
+                certificate,
+                tls: None,
+                proxy: None,
+            }),
             heartbeat_seconds: 30,
+            ..RevisionConnectionSettings::default()
         };
         MemberConnectionSettings { settings: Arc::new(settings), credentials: None, secrets }
     }
@@ -219,15 +228,28 @@ mod tests {
     }
 
     #[test]
+    fn destination_gets_the_issued_certificate_and_never_delays_it() {
+        // CON-15, CON-20
+        let shared = RevisionCertificate::Secret("missing".into());
+        for (certificate, expected) in [(RevisionCertificate::Issued, Some("the chain")), (shared, None)] {
+            let mut connection = connection(RevisionCertificate::Issued, SecretContent::Offered);
+            let settings = Arc::make_mut(&mut connection.settings);
+            settings.own_logs = settings.opamp.clone().map(|opamp| RevisionConnection { certificate, ..opamp });
+            let joined = joined(&connection, Some(&issued(None)), TAKES | Capability::ReportsOwnLogs as u64);
+            let SettingsOffer::Offered(offer) = joined else { panic!("{joined:?}") };
+            let offer = ServerToAgent::decode(offer.encoded.clone()).unwrap().connection_settings.unwrap();
+            assert_eq!(offer.opamp.unwrap().certificate.unwrap().cert, "the chain");
+            assert_eq!(offer.own_logs.map(|logs| logs.certificate.unwrap().cert), expected.map(bytes::Bytes::from));
+        }
+    }
+
+    #[test]
     fn incomplete_settings_are_withheld_with_a_reason() {
         let asked = |secrets| connection(RevisionCertificate::Issued, secrets);
         let mut token = connection(RevisionCertificate::None, SecretContent::Offered);
         let reference = SourceReference::secret("token", "header");
         let header = RevisionHeader { name: "Authorization".into(), value: HeaderValue::Reference(reference) };
-        token.settings = Arc::new(RevisionConnectionSettings {
-            headers: vec![header],
-            ..RevisionConnectionSettings::clone(&token.settings)
-        });
+        Arc::make_mut(&mut token.settings).opamp.as_mut().expect("settings").headers = vec![header];
         let missing = "ConnectionSettings edge: key header of Secret token is missing or invalid";
         let plain = "ConnectionSettings edge contains a private key, which cannot be sent because the operator serves \
             agents without TLS";

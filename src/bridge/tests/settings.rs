@@ -26,7 +26,8 @@ use crate::{
     fleets::FleetEntry,
     revisions::{
         connection_settings::{
-            HeaderValue, RevisionCertificate, RevisionConnectionSettings, RevisionHeader, SourceReference,
+            HeaderValue, RevisionCertificate, RevisionConnection, RevisionConnectionSettings, RevisionHeader,
+            SourceReference,
         },
         credentials::{Credential, CredentialKind, Credentials},
     },
@@ -42,12 +43,15 @@ pub(super) fn edge(certificate: RevisionCertificate, token: &str) -> FleetEntry 
         |name: &str, secret| RevisionHeader { name: name.into(), value: HeaderValue::Reference(reference(secret)) };
     let settings = RevisionConnectionSettings {
         name: "edge".into(),
-        endpoint: "wss://opamp.example.com/v1/opamp".into(),
-        headers: vec![header("Authorization", "token"), header("X-Key", "key")],
-        certificate,
-        tls: None,
-        proxy: None,
+        opamp: Some(RevisionConnection {
+            endpoint: "wss://opamp.example.com/v1/opamp".into(),
+            headers: vec![header("Authorization", "token"), header("X-Key", "key")],
+            certificate,
+            tls: None,
+            proxy: None,
+        }),
         heartbeat_seconds: 15,
+        ..RevisionConnectionSettings::default()
     };
     let credential = |kind, value: &str| Credential { kind, value: Bytes::copy_from_slice(value.as_bytes()) };
     let values = BTreeMap::from([

@@ -6,10 +6,12 @@
 //! | `access` | which client may use the instance UID, and when the agent loses its access |
 //! | `offers` | the agent's fleet, its approval, and what it gets |
 //! | `certificate_requests` | certificate requests |
+//! | `commands` | what users request in the spec of the agent |
 //! | `objects` | changes in the cluster, and sessions at other replicas |
 
 mod access;
 pub mod certificate_requests;
+mod commands;
 mod messages;
 mod objects;
 mod offers;
@@ -67,6 +69,7 @@ impl<'a> AgentUpdate<'a> {
 
     /// Ends the decision and returns its actions.
     pub fn finish(mut self) -> AgentActions {
+        self.schedule_commands();
         let urgency = self.urgency.map(|urgency| if self.has_low_priority() { Urgency::Other } else { urgency });
         let (state, list) = (self.state, &mut self.actions.list);
         state.candidates.retain(|client| state.session.uses_channel(client.channel()));
@@ -171,7 +174,7 @@ impl<'a> AgentUpdate<'a> {
             AgentTransport::WebSocket => PONG_REPORT_TIMEOUT,
             AgentTransport::Http => POLL_REPORT_TIMEOUT,
         });
-        self.state.suspended_until = timeout.map(|timeout| self.now.instant + timeout);
+        self.state.suspended_until = timeout.map(|timeout| Box::new(self.now.instant + timeout));
     }
 }
 

@@ -45,10 +45,8 @@ impl AgentUpdate<'_> {
         }
         let Some(object) = object else { return self.write(previous.map(|_| Urgency::Other)) };
         let is_ours = is_written_by(object, &self.inputs.settings.owner);
-        // The status shows the grant before the offer is sent, so that no replica grants it again after a crash.
-        if is_ours && previous.as_ref().is_some_and(|previous| previous.reoffer_granted < object.reoffer_granted) {
-            state.session.reoffer();
-            self.needs_push = true;
+        if is_ours && let Some((previous, requests)) = previous.as_ref().zip(object.requests.as_ref()) {
+            self.send_granted(requests, &previous.requests.clone().unwrap_or_default());
         }
         if is_ours {
             self.reoffer_in_new_attempt(previous.as_deref(), object);

@@ -13,7 +13,6 @@ use crate::{
     certificates::certificate_secret::AgentCertificate,
     controllers::certificate_context::CertificateContext,
     fleets::{FleetEntry, FleetSnapshot, fleet::Offering},
-    revisions::connection_settings::RevisionCertificate,
 };
 
 /// An agent in one namespace. Objects with the same UID in other namespaces may belong to other tenants.
@@ -71,7 +70,7 @@ fn is_revoked(object: &AgentSummary) -> bool {
 /// to issue. Otherwise, the leader would refuse a CSR that another replica has accepted.
 pub(super) fn certificate_settings(fleet: &FleetEntry) -> Option<&CertificateSettings> {
     let mut offered = fleet.revisions().filter_map(|revision| revision.settings());
-    let issues = !is_loaded(fleet) || offered.any(|settings| settings.certificate == RevisionCertificate::Issued);
+    let issues = !is_loaded(fleet) || offered.any(|settings| settings.issues_certificates());
     issues.then_some(&fleet.enrollment.certificates)
 }
 

@@ -134,9 +134,11 @@ impl CleanupPlanner {
         let mut tasks = Vec::new();
         for agent in agents.iter().filter(|agent| !agent.is_terminating) {
             let needs_matching = || self.needs_matching.contains(&key(agent));
-            let is_outdated = is_disconnected(agent) && (has_unapplied_decision(agent) || needs_matching());
+            let has_new_command = agent.requests.as_ref().is_some_and(|requests| requests.is_condition_outdated);
+            let is_outdated =
+                is_disconnected(agent) && (has_new_command || has_unapplied_decision(agent) || needs_matching());
             let is_orphaned = agent.is_connected() && owner(agent).is_some_and(|owner| gone_replicas.contains(&owner));
-            if surplus.contains(&key(agent)) || is_expired(agent, &retention, wall) {
+            if surplus.contains(&key(agent)) || is_expired(agent, &retention, wall) || has_moved(agent, agents, wall) {
                 tasks.push(CleanupTask::Delete(Arc::clone(agent)));
             } else if is_orphaned || is_outdated {
                 tasks.push(CleanupTask::UpdateStatus(Arc::clone(agent)));
@@ -204,6 +206,18 @@ fn expires_with_pod(
 /// its status.
 fn is_disconnected(agent: &AgentSummary) -> bool {
     agent.connected.as_ref().is_some_and(|connected| connected.status != ConditionStatus::True)
+}
+
+/// Returns whether the agent uses the new instance UID that a user has requested, and this object is no longer needed.
+/// It is needed to keep a denial, and to revoke a certificate that is still valid.
+fn has_moved(agent: &AgentSummary, agents: &[Arc<AgentSummary>], now: Timestamp) -> bool {
+    let Some(new_uid) = agent.requests.as_ref().and_then(|requests| requests.new_uid) else { return false };
+    let mut successors =
+        agents[agents.partition_point(|it| it.uid < new_uid)..].iter().take_while(|it| it.uid == new_uid);
+    // The operator creates the new object with epoch 1.
+    successors.any(|successor| successor.namespace == agent.namespace && successor.epoch() > 1)
+        && matches!(agent.access, None | Some(Access::Approved))
+        && agent.certificate.as_ref().is_none_or(|certificate| certificate.not_after <= now)
 }
 
 /// Returns whether a user has made a decision about the agent that its status does not show yet.
@@ -387,6 +401,23 @@ mod tests {
             let mut deletion = vec![CleanupTask::DeleteEffectiveConfig(secret.clone())];
             planner.skip_refused(&mut deletion, now);
             assert_eq!(deletion.is_empty(), second < 60, "{second}");
+        }
+    }
+
+    #[test]
+    fn previous_object_is_deleted_once_the_agent_uses_its_new_uid() {
+        for (case, epoch, access, not_after, expected) in [
+            ("moved", 2, "Approved", SINCE, true),
+            ("not used yet", 1, "Approved", SINCE, false),
+            ("denied", 2, "Denied", SINCE, false),
+            ("a valid certificate", 2, "Approved", "2026-11-29T13:00:01Z", false),
+        ] {
+            let (mut old, new) = (agent(1, "shop", "False", 7), agent(2, "shop", "False", epoch));
+            old["spec"]["access"] = json!(access);
+            old["status"]["newInstanceUID"] = new["metadata"]["name"].clone();
+            old["status"]["certificate"] = json!({"serial": "01", "notAfter": not_after});
+            let all = agents([old, new]);
+            assert_eq!(has_moved(&all[0], &all, NOW), expected, "{case}");
         }
     }
 

@@ -61,7 +61,8 @@ impl RevisionComparison {
     pub fn concerned(&mut self, members: &[Arc<AgentSummary>], fleet_uid: &str) -> Vec<ConcernedAgent> {
         let (mut known, mut concerned) = (std::mem::take(&mut self.files), Vec::new());
         let settings = self.current.as_ref().and_then(|current| current.settings());
-        let has_new_settings = self.update.settings().is_some_and(|update| Some(update) != settings);
+        let sections =
+            self.update.settings().map(|it| it.changed_sections(settings.map(AsRef::as_ref))).unwrap_or_default();
         let update = self.update.hash().short();
         for agent in members.iter().filter(|agent| !agent.is_pending()) {
             let files = known.remove(&agent.uid).filter(|files| files.attributes == agent.attributes);
@@ -70,7 +71,7 @@ impl RevisionComparison {
             let current = self.current.as_ref().map(|current| current.packages()).unwrap_or_default();
             let gets_packages = agent.accepts_packages
                 && has_new_packages(current, self.update.packages(), |key| agent.attributes.get(key));
-            if gets_files || gets_packages || agent.accepts_connection_settings && has_new_settings {
+            if gets_files || gets_packages || sections.iter().any(|section| agent.capabilities.has(*section)) {
                 let (bucket, error) = (Bucket::of(&agent.uid, fleet_uid, &update), files.error.clone());
                 concerned.push(ConcernedAgent {
                     agent: Arc::clone(agent),
@@ -112,7 +113,10 @@ mod tests {
         agent_status::agent_cache::AgentCache,
         api::remote_config::TemplateMode,
         controllers::agent_fleet::fleet_counters::tests::member,
-        revisions::revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
+        revisions::{
+            connection_settings::to_revision_settings,
+            revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
+        },
     };
 
     fn template(body: &'static str) -> Arc<LoadedRevision> {
@@ -149,6 +153,24 @@ mod tests {
             agent["status"]["capabilities"] = json!([capability]);
             let concerned = comparison.concerned(&AgentCache::with_agents([agent]).all(), "edge-uid");
             assert_eq!(concerned.first().map(|member| member.error.is_some()), has_error, "{case}");
+        }
+    }
+
+    #[test]
+    fn only_members_that_accept_a_changed_section_are_concerned() {
+        let settings = |opamp: &str, logs: &str| {
+            let spec = serde_json::from_value(json!({"opamp": {"endpoint": opamp}, "ownLogs": {"endpoint": logs}}));
+            let revision = Revision { opamp: to_revision_settings("edge", &spec.unwrap()).ok(), ..Revision::default() };
+            Arc::new(LoadedRevision::new(revision.hash(), revision))
+        };
+        for (update, expected) in [(settings("b", "a"), [1, 0]), (settings("a", "b"), [0, 1])] {
+            let mut comparison = RevisionComparison::new(Some(settings("a", "a")), update, SecretContent::Offered);
+            let concerned = ["AcceptsOpAMPConnectionSettings", "ReportsOwnLogs"].map(|capability| {
+                let mut agent = member(1);
+                agent["status"]["capabilities"] = json!([capability]);
+                comparison.concerned(&AgentCache::with_agents([agent]).all(), "edge-uid").len()
+            });
+            assert_eq!(concerned, expected);
         }
     }
 }

@@ -145,7 +145,8 @@ mod tests {
     fn settings(secret: &str) -> RevisionConnectionSettings {
         let header = json!({"name": "Authorization", "valueFrom": {"secretKeyRef": {"name": secret, "key": "header"}}});
         let spec = json!({"endpoint": "wss://a", "headers": [header]});
-        to_revision_settings(secret, &serde_json::from_value(spec).expect("a spec")).expect("settings")
+        to_revision_settings(secret, &serde_json::from_value(json!({"opamp": spec})).expect("a spec"))
+            .expect("settings")
     }
 
     fn header(secret: &str) -> SourceReference {

@@ -29,7 +29,7 @@ use crate::{
     kubernetes::{ObjectKey, RequestError},
     revisions::{
         compile::{CompilationResult, NamedInputs, compile},
-        connection_settings::{RevisionCertificate, RevisionConnectionSettings},
+        connection_settings::RevisionConnectionSettings,
         credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
         packages::RevisionPackage,
         references::{SourceKind, UnresolvedReference},
@@ -238,7 +238,7 @@ fn enrollment_faults(
 ) -> Vec<(FleetReason, String)> {
     let (key, target) = (ObjectKey::of(fleet), revision.iter().filter_map(|compiled| compiled.settings.as_ref()));
     let mut settings = offer.revisions.iter().filter_map(|it| it.settings()).map(AsRef::as_ref).chain(target);
-    let needs_issuer = settings.any(|settings| settings.certificate == RevisionCertificate::Issued);
+    let needs_issuer = settings.any(RevisionConnectionSettings::issues_certificates);
     let issuer = issuer_fault(&key, &context.replica.certificates.faults.borrow()).filter(|_| needs_issuer);
     let client_ca = client_ca_fault(&key, fleet, &context.replica.unusable_cas.borrow());
     let client_ca = client_ca.map(|why| (FleetReason::ClientCaNotUsable, why));

@@ -6,7 +6,7 @@ use crate::{
         enrollment::{Enrollment, EnrollmentMethod},
     },
     revisions::{
-        compile::Compiled, connection_settings::RevisionCertificate, validation::collector_config::MAX_WARNINGS,
+        compile::Compiled, connection_settings::RevisionConnectionSettings, validation::collector_config::MAX_WARNINGS,
     },
 };
 
@@ -17,7 +17,7 @@ const TOKEN_EXPIRES: &str = "agents have only ServiceAccount tokens, and a super
 /// Returns `status.warnings` of a fleet with this revision.
 pub fn warnings(fleet: &AgentFleet, compiled: &Compiled) -> Vec<String> {
     let of_files = compiled.warnings.iter().map(|it| format!("RemoteConfig {}, {}", it.remote_config, it.message));
-    let issues = compiled.settings.as_ref().is_some_and(|settings| settings.certificate == RevisionCertificate::Issued);
+    let issues = compiled.settings.as_ref().is_some_and(RevisionConnectionSettings::issues_certificates);
     let of_tokens = (!issues && enrolls_only_service_accounts(&fleet.spec.enrollment)).then(|| TOKEN_EXPIRES.into());
     of_files.chain(of_tokens).take(MAX_WARNINGS).collect()
 }

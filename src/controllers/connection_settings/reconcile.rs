@@ -25,7 +25,7 @@ async fn reconcile(settings: Arc<ConnectionSettings>, context: Arc<LeaderContext
     let mut inputs = InputSnapshot::new(&*settings, &context.sources);
     inputs.add_references(&*settings);
     let fleets = inputs.track_fleets::<ConnectionSettings>(&context.fleets.store);
-    let converted = to_revision_settings(&inputs.object.name, &settings.spec.opamp);
+    let converted = to_revision_settings(&inputs.object.name, &settings.spec);
     let find_faults = move |references: &_| match converted {
         Ok(converted) => validate(&converted, references),
         Err(incomplete) => vec![(ConnectionSettingsReason::InvalidReference, incomplete)],

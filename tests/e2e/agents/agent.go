@@ -55,6 +55,8 @@ type seen struct {
 	failed      string // hash
 	text        string // of what it runs
 	newUid      string
+	restarts    int
+	sendsTo     string        // the destinations, with their headers and settings
 	settings    int           // offers of connection settings
 	switched    int           // times that it reconnected with other settings
 	serial      string        // of the certificate that it connects with
@@ -142,6 +144,9 @@ func (a *agent) startClient(ctx context.Context, c client.OpAMPClient, status *p
 	if err := c.SetCapabilities(&capabilities); err != nil {
 		return err
 	}
+	if a.options.behaviour.requestUid && a.look().newUid == "" {
+		c.SetFlags(protobufs.AgentToServerFlags_AgentToServerFlags_RequestInstanceUid)
+	}
 	settings := types.StartSettings{
 		OpAMPServerURL:     via.endpoint,
 		Header:             via.header,
@@ -159,6 +164,8 @@ func (a *agent) startClient(ctx context.Context, c client.OpAMPClient, status *p
 			OnOpampConnectionSettings: func(_ context.Context, settings *protobufs.OpAMPConnectionSettings) error {
 				return a.offeredSettings(settings)
 			},
+			OnConnectionSettings: a.offeredDestinations,
+			OnCommand:            a.restart,
 			GetEffectiveConfig: func(context.Context) (*protobufs.EffectiveConfig, error) {
 				return a.effectiveConfig(), nil
 			},
@@ -194,6 +201,14 @@ func (a *agent) capabilities() protobufs.AgentCapabilities {
 		set |= protobufs.AgentCapabilities_AgentCapabilities_AcceptsRemoteConfig |
 			protobufs.AgentCapabilities_AgentCapabilities_ReportsRemoteConfig |
 			protobufs.AgentCapabilities_AgentCapabilities_ReportsEffectiveConfig
+	}
+	if a.options.behaviour.restarts {
+		set |= protobufs.AgentCapabilities_AgentCapabilities_AcceptsRestartCommand
+	}
+	if a.options.behaviour.destinations {
+		set |= protobufs.AgentCapabilities_AgentCapabilities_ReportsOwnMetrics |
+			protobufs.AgentCapabilities_AgentCapabilities_AcceptsOtherConnectionSettings |
+			protobufs.AgentCapabilities_AgentCapabilities_ReportsConnectionSettingsStatus
 	}
 	if a.options.credentials.settings {
 		set |= protobufs.AgentCapabilities_AgentCapabilities_AcceptsOpAMPConnectionSettings |

@@ -250,6 +250,21 @@ func (a *agent) offeredSettings(settings *protobufs.OpAMPConnectionSettings) err
 	return nil
 }
 
+// offeredDestinations records where the agent would send its metrics and other data.
+func (a *agent) offeredDestinations(_ context.Context, offers *protobufs.ConnectionSettingsOffers) error {
+	a.note(func(s *seen) { s.settings++; s.sendsTo = fmt.Sprint(offers.OwnMetrics, offers.OtherConnections) })
+	return nil
+}
+
+// restart connects with a new client, as a new process does.
+func (a *agent) restart(context.Context, *protobufs.ServerToAgentCommand) error {
+	a.mutex.Lock()
+	defer a.mutex.Unlock()
+	a.seen.restarts++
+	go a.switchTo(a.connection, a.connection)
+	return nil
+}
+
 // switchTo connects anew with other settings; what cannot be used within a while is given up for the former ones.
 func (a *agent) switchTo(next, former connection) {
 	a.switching.Lock()
@@ -303,6 +318,7 @@ func (a *agent) identity() fields {
 		"headers": headers,
 		"uid":     uidText(a.current), "serial": a.connection.serial, "error": a.seen.lastError, "key": string(a.key),
 		"not_after": a.connection.notAfter.UTC().Format(time.RFC3339), "new_uid": a.seen.newUid,
+		"restarts": a.seen.restarts, "destinations": a.seen.sendsTo,
 	}
 	if a.connection.tls != nil && len(a.connection.tls.Certificates) > 0 {
 		pair := a.connection.tls.Certificates[0]

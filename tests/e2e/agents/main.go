@@ -87,6 +87,10 @@ type behaviour struct {
 	refuse string
 	// packages makes an agent download and install packages.
 	packages bool
+	// restarts and destinations make an agent accept restart commands, and settings for own metrics and other destinations.
+	restarts, destinations bool
+	// requestUid makes an agent ask the server for its instance uid.
+	requestUid bool
 	// ignore makes an agent never answer an offer.
 	ignore bool
 	// delay passes between APPLYING and APPLIED; zero: APPLIED at once.
@@ -127,6 +131,9 @@ func parse(arguments []string) (options, error) {
 	set.StringVar(&o.behaviour.refuse, "refuse", "", "report FAILED for configuration that contains this text")
 	set.BoolVar(&o.behaviour.packages, "packages", false, "download and install packages")
 	set.BoolVar(&o.behaviour.ignore, "ignore", false, "never answer an offer")
+	set.BoolVar(&o.behaviour.restarts, "restarts", false, "accept restart commands")
+	set.BoolVar(&o.behaviour.destinations, "destinations", false, "accept settings for own metrics and other destinations")
+	set.BoolVar(&o.behaviour.requestUid, "request-uid", false, "ask the server for an instance uid")
 	set.DurationVar(&o.behaviour.delay, "delay", 0, "time between APPLYING and APPLIED")
 	set.BoolVar(&o.behaviour.noConfig, "no-config", false, "do not accept remote configuration")
 	set.Var(&o.credentials.headers, "header", "header of every request, Name: value; may be repeated")

@@ -146,7 +146,7 @@ fn check_files(config: &RemoteConfig, references: &ResolvedReferences, manifest:
 }
 
 fn check_settings(settings: &ConnectionSettings, references: &ResolvedReferences, manifest: &mut Manifest<'_>) {
-    match to_revision_settings(&settings.name_any(), &settings.spec.opamp) {
+    match to_revision_settings(&settings.name_any(), &settings.spec) {
         Ok(settings) => {
             for (_, message) in credentials::validate(&settings, references) {
                 if !missing(references).any(|it| message.ends_with(&UnresolvedReference::Object.describe(it))) {

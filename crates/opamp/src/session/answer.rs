@@ -62,6 +62,7 @@ impl Session {
             let fields = ServerMessageFields { offers, flags, capabilities, new_uid: None };
             effects.send.push((channel, fields.encode(self.uid)));
         }
+        effects.send.extend(self.take_restart(0).map(|command| (channel, command)));
         effects
     }
 
@@ -97,6 +98,10 @@ impl Session {
         let flags = previous.flags | self.due_report_flags(now);
         let has_offer = PerKind::from_fn(|kind| offers[kind].is_some());
         self.last_reply = LastReply { flags, capabilities, has_offer, is_repeated, is_exclusive: false };
+        let is_idle = flags == 0 && !has_offer.0.contains(&true);
+        if is_idle && let Some(command) = self.take_restart(capabilities) {
+            return command;
+        }
         ServerMessageFields { offers, flags, capabilities, new_uid: None }.encode(self.uid)
     }
 
@@ -111,7 +116,7 @@ impl Session {
     /// Returns whether the last reply had to omit what may be due. Call [`Self::push`] in that case.
     #[must_use]
     pub fn needs_push_after_reply(&self) -> bool {
-        self.last_reply.is_exclusive
+        self.last_reply.is_exclusive || self.is_restart_due
     }
 
     /// Records the decision about the agent's last certificate request. It replaces earlier decisions.
@@ -142,9 +147,10 @@ impl Session {
         let message = repeated.or_else(|| queue.waiting.pop_front())?;
         queue.last_reply = (trigger != OfferTrigger::Push).then(|| message.clone());
         self.queue = Some(queue);
+        let sender = Sender { channel: presence.channel, message: self.last_message, remote: presence.remote };
         Some(match &message {
+            OneTimeMessage::Reidentify(to) => self.move_to(*to, sender, now, effects),
             OneTimeMessage::NewUid => {
-                let sender = Sender { channel: presence.channel, message: self.last_message, remote: presence.remote };
                 let to = self.reidentify(sender, ReidentificationReason::Duplicate, now, effects);
                 self.mark_disconnected(SessionEnd::Reidentified, now, effects);
                 assign_new_uid(self.uid, to)

@@ -52,7 +52,7 @@ pub struct Reidentified {
 /// Why an agent gets a new instance UID.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ReidentificationReason {
-    /// The agent requested one or uses the nil UUID.
+    /// The agent or a user requested one, or the agent uses the nil UUID.
     Requested,
     /// Another agent uses the same instance UID (DUP-03).
     Duplicate,

@@ -24,6 +24,7 @@
 //! arguments, and the caller has already authorized the sender. A session stores no protobuf messages.
 
 mod answer;
+mod commands;
 mod duplicate_uid;
 mod effects;
 mod heartbeat;
@@ -89,6 +90,8 @@ pub struct Session {
     is_known: bool,
     /// In milliseconds, to save memory.
     silence_limit: u32,
+    /// A restart command waits until the server has nothing else to send.
+    is_restart_due: bool,
     /// The known heartbeat interval of the agent. Zero: heartbeats are disabled. `None`: unknown.
     heartbeat_interval: Option<Duration>,
 }
@@ -128,6 +131,7 @@ impl Session {
             last_reply: LastReply::default(),
             is_known: remembered.is_some(),
             silence_limit: 0,
+            is_restart_due: false,
             heartbeat_interval: None,
         };
         if let Some(remembered) = remembered {

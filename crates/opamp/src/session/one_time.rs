@@ -2,11 +2,15 @@
 
 use std::collections::VecDeque;
 
+use crate::InstanceUid;
+
 /// A message that an agent gets once, without other content.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum OneTimeMessage {
     /// A new instance UID, because another agent has the same one (DUP-03, S2A-04). It ends the session.
     NewUid,
+    /// This new instance UID, because a user has requested it (AMB-13). It ends the session.
+    Reidentify(InstanceUid),
     /// The refusal of a certificate request, with a reason for users that contains no secrets (CSR-07, AMB-29).
     CertificateRefusal(String),
 }

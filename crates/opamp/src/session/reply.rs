@@ -9,7 +9,7 @@ use crate::{
     InstanceUid,
     messages::{
         AgentIdentification, RetryInfo, ServerCapabilities, ServerErrorResponse, ServerErrorResponseType,
-        ServerToAgent, server_error_response::Details,
+        ServerToAgent, ServerToAgentCommand, server_error_response::Details,
     },
     offers::{CertificateRequests, OfferKind, PerKind},
     violation::Violation,
@@ -112,6 +112,17 @@ pub fn refuse(uid: Option<InstanceUid>, refusal: &MessageRefusal<'_>) -> Outboun
 pub fn assign_new_uid(uid: InstanceUid, to: InstanceUid) -> Outbound {
     let capabilities = server_capabilities(CertificateRequests::NotServed);
     ServerMessageFields { capabilities, new_uid: Some(to), ..ServerMessageFields::default() }.encode(uid)
+}
+
+/// Creates a restart command. Agents ignore all other content of such a message (CMD-01, CMD-02).
+pub(super) fn restart_command(uid: InstanceUid, capabilities: u64) -> Outbound {
+    let message = ServerToAgent {
+        instance_uid: Bytes::copy_from_slice(uid.as_bytes()),
+        capabilities,
+        command: Some(ServerToAgentCommand::default()),
+        ..ServerToAgent::default()
+    };
+    Outbound { head: message.encode_to_vec().into(), tail: None }
 }
 
 /// What the last reply contained. A retransmission of the message gets the same again (AMB-03, RTY-02).

@@ -37,7 +37,7 @@ use crate::{
     },
     kubernetes::{ObjectKey, Scope},
     revisions::{
-        connection_settings::{RevisionCertificate, RevisionConnectionSettings},
+        connection_settings::{RevisionCertificate, RevisionConnection, RevisionConnectionSettings},
         revision::Revision,
     },
 };
@@ -139,12 +139,15 @@ fn resources_of(members: impl IntoIterator<Item = (ObjectKey, Member)>) -> Resou
 fn fleet(certificate: RevisionCertificate) -> FleetEntry {
     let settings = RevisionConnectionSettings {
         name: "edge".into(),
-        endpoint: "wss://opamp.example.com/v1/opamp".into(),
-        headers: Vec::new(),
-        certificate,
-        tls: None,
-        proxy: None,
+        opamp: Some(RevisionConnection {
+            endpoint: "wss://opamp.example.com/v1/opamp".into(),
+            headers: Vec::new(),
+            certificate,
+            tls: None,
+            proxy: None,
+        }),
         heartbeat_seconds: 30,
+        ..RevisionConnectionSettings::default()
     };
     let revision = Revision { opamp: Some(settings), ..Revision::default() };
     let loaded = Arc::new(LoadedRevision::new(revision.hash(), revision));

@@ -8,7 +8,8 @@ use opamp::InstanceUid;
 
 use crate::{
     agent_status::{
-        agent_summary::AccessDenial, disconnected, encoding::approval_command, from_status::record_from_status,
+        agent_summary::AccessDenial, commands::RequestedCommands, disconnected, encoding::approval_command,
+        from_status::record_from_status,
     },
     api::{
         agent::{Access, Agent, AgentStatus},
@@ -32,7 +33,8 @@ pub fn status_of_disconnected(
     // The new status describes the spec that was read.
     let observed_generation = agent.metadata.generation.unwrap_or_default();
     let previous = AgentStatus { observed_generation, ..agent.status.clone()? };
-    let status = status_without_session(&previous, gone, now)?;
+    let mut status = status_without_session(&previous, gone, now)?;
+    RequestedCommands { uid, spec: &agent.spec, now }.set_condition(&mut status, &previous.conditions);
     match agent.spec.access {
         Some(Access::Denied) => return Some(disconnected::access_denied(&status, AccessDenial::Denied, now)),
         Some(Access::Revoked) => return Some(disconnected::access_denied(&status, AccessDenial::Revoked, now)),
@@ -41,7 +43,8 @@ pub fn status_of_disconnected(
     let namespace = agent.namespace().unwrap_or_default();
     let status = match_again(uid, &namespace, status, fleets, now);
     let fleet = status.fleet.as_deref().and_then(|fleet| fleets.fleet(&namespace, fleet));
-    let waits = agent.spec.access.is_none() && fleet.is_some_and(|fleet| fleet.enrollment.approval == Approval::Manual);
+    let is_approved = agent.spec.access.is_some() || status.commands.approved_as.is_some();
+    let waits = !is_approved && fleet.is_some_and(|fleet| fleet.enrollment.approval == Approval::Manual);
     Some(if waits {
         disconnected::pending(&status, &approval_command(&namespace, &uid), now)
     } else {

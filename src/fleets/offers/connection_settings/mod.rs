@@ -5,8 +5,12 @@
 
 use std::sync::Arc;
 
-use opamp::offers::connection_settings::{
-    Certificate, Confidential, HttpHeader, OpampSettings, OpampTlsSettings, Proxy, SystemAuthorities, Verification,
+use opamp::{
+    capabilities::CapabilitySet,
+    offers::connection_settings::{
+        Certificate, Confidential, Destination, HttpHeader, OpampSettings, OpampTlsSettings, Proxy, SystemAuthorities,
+        Verification,
+    },
 };
 
 use crate::{
@@ -14,7 +18,7 @@ use crate::{
     revisions::{
         connection_settings::{
             CA_CERTIFICATE_KEY, CERTIFICATE_KEY, HeaderValue, PRIVATE_KEY_KEY, RevisionCertificate,
-            RevisionConnectionSettings, RevisionHeader, RevisionProxy, RevisionTls, RevisionVerification,
+            RevisionConnectionSettings, RevisionHeader, RevisionProxy, RevisionTls, RevisionVerification, SourceKind,
             SourceReference,
         },
         credentials::Credentials,
@@ -33,68 +37,61 @@ pub struct MemberConnectionSettings {
     pub secrets: SecretContent,
 }
 
-/// Connection settings with all references replaced by their values.
-#[derive(Clone, Debug, PartialEq)]
-pub enum ResolvedConnectionSettings {
-    /// Complete settings that can be offered.
-    Complete(OpampSettings),
-    /// Settings that still need the certificate issued to the agent. They can be offered as soon as it exists.
-    NeedsCertificate(SettingsWithoutCertificate),
-}
-
-/// Settings that are complete except for the certificate issued to the agent.
-#[derive(Clone, Debug, PartialEq)]
-pub struct SettingsWithoutCertificate(OpampSettings);
-
-impl SettingsWithoutCertificate {
-    /// Adds the agent's certificate and returns the complete settings.
-    #[must_use]
-    pub fn with(self, certificate: Certificate) -> OpampSettings {
-        OpampSettings { certificate: Some(certificate), ..self.0 }
-    }
-}
-
 /// Error returned when settings cannot be offered for now. The agent keeps its current settings.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("ConnectionSettings {settings}: {reference} {problem}")]
-pub struct SettingsUnavailable {
-    /// The name of the `ConnectionSettings` object.
-    settings: String,
-    /// The reference to the value that cannot be offered.
-    reference: SourceReference,
-    problem: &'static str,
+pub enum SettingsUnavailable {
+    /// A referenced value cannot be offered.
+    #[error("ConnectionSettings {settings}: {reference} {problem}")]
+    Value {
+        /// The name of the `ConnectionSettings` object.
+        settings: String,
+        /// The reference to the value.
+        reference: SourceReference,
+        /// What is wrong with the value.
+        problem: &'static str,
+    },
+    /// The agent does not have its own certificate yet.
+    #[error("the certificate is being issued")]
+    CertificatePending,
 }
 
 impl MemberConnectionSettings {
-    /// Returns all settings for the agent. If the operator issues a certificate to each agent, the agent no longer
-    /// needs its enrollment token, so headers with such a token are omitted.
-    pub fn resolve(&self) -> Result<ResolvedConnectionSettings, SettingsUnavailable> {
-        if self.secrets == SecretContent::Withheld
-            && let Some(reference) = self.settings.secret_reference()
-        {
-            return Err(self.unavailable(reference, "must not be sent, because agents connect without TLS"));
-        }
-        let RevisionConnectionSettings { name: _, endpoint, headers, certificate, tls, proxy, heartbeat_seconds } =
-            &*self.settings;
-        let settings = OpampSettings {
-            endpoint: endpoint.clone(),
-            headers: self.headers(headers)?,
-            certificate: match certificate {
-                RevisionCertificate::None | RevisionCertificate::Issued => None,
-                RevisionCertificate::Secret(secret) => Some(self.certificate(secret)?),
-            },
-            tls: tls.as_ref().map(|tls| self.tls(tls)).transpose()?,
-            proxy: proxy.as_ref().map(|proxy| self.proxy(proxy)).transpose()?,
-            heartbeat_seconds: *heartbeat_seconds,
-        };
-        Ok(match certificate {
-            RevisionCertificate::None | RevisionCertificate::Secret(_) => {
-                ResolvedConnectionSettings::Complete(settings)
-            }
-            RevisionCertificate::Issued => {
-                ResolvedConnectionSettings::NeedsCertificate(SettingsWithoutCertificate(settings))
-            }
-        })
+    /// Returns the section for OpAMP, if there is one. `issued` is the agent's own certificate. An agent with such a
+    /// certificate no longer needs its enrollment token, so headers with the token are omitted.
+    pub fn opamp(&self, issued: Option<&Certificate>) -> Result<Option<OpampSettings>, SettingsUnavailable> {
+        let Some(connection) = &self.settings.opamp else { return Ok(None) };
+        Ok(Some(OpampSettings {
+            endpoint: connection.endpoint.clone(),
+            headers: self.headers(&connection.headers)?,
+            tls: connection.tls.as_ref().map(|tls| self.tls(tls)).transpose()?,
+            proxy: connection.proxy.as_ref().map(|proxy| self.proxy(proxy)).transpose()?,
+            certificate: self.certificate(&connection.certificate, issued)?,
+            heartbeat_seconds: self.settings.heartbeat_seconds,
+        }))
+    }
+
+    /// Returns all destinations that the agent can use, or an error. A partial list would do harm, because the
+    /// collector's supervisor turns off the signals that an offer of own telemetry omits.
+    pub fn destinations(
+        &self,
+        capabilities: CapabilitySet,
+        issued: Option<&Certificate>,
+    ) -> Result<Vec<Destination>, SettingsUnavailable> {
+        let usable = self.settings.destinations().filter(|(kind, connection)| {
+            capabilities.has(kind.capability())
+                && (issued.is_some() || connection.certificate != RevisionCertificate::Issued)
+        });
+        let resolved = usable.map(|(kind, connection)| {
+            Ok(Destination {
+                kind,
+                endpoint: connection.endpoint.clone(),
+                headers: self.headers(&connection.headers)?,
+                tls: connection.tls.as_ref().map(|tls| self.tls(tls)).transpose()?,
+                proxy: connection.proxy.as_ref().map(|proxy| self.proxy(proxy)).transpose()?,
+                certificate: self.certificate(&connection.certificate, issued)?,
+            })
+        });
+        resolved.collect()
     }
 
     fn headers(&self, headers: &[RevisionHeader]) -> Result<Vec<HttpHeader>, SettingsUnavailable> {
@@ -112,11 +109,23 @@ impl MemberConnectionSettings {
     }
 
     fn is_unneeded_token(&self, reference: &SourceReference) -> bool {
-        self.settings.certificate == RevisionCertificate::Issued
+        self.settings.issues_certificates()
             && self.credentials.as_ref().is_some_and(|credentials| credentials.is_enrollment_token(reference))
     }
 
-    fn certificate(&self, secret: &str) -> Result<Certificate, SettingsUnavailable> {
+    fn certificate(
+        &self,
+        source: &RevisionCertificate,
+        issued: Option<&Certificate>,
+    ) -> Result<Option<Certificate>, SettingsUnavailable> {
+        match source {
+            RevisionCertificate::None => Ok(None),
+            RevisionCertificate::Issued => issued.cloned().map(Some).ok_or(SettingsUnavailable::CertificatePending),
+            RevisionCertificate::Secret(secret) => self.shared_certificate(secret).map(Some),
+        }
+    }
+
+    fn shared_certificate(&self, secret: &str) -> Result<Certificate, SettingsUnavailable> {
         let reference = |key| SourceReference::secret(secret, key);
         Ok(Certificate {
             certificate: self.text(&reference(CERTIFICATE_KEY))?.into(),
@@ -148,6 +157,9 @@ impl MemberConnectionSettings {
     }
 
     fn text(&self, reference: &SourceReference) -> Result<&str, SettingsUnavailable> {
+        if self.secrets == SecretContent::Withheld && reference.kind == SourceKind::Secret {
+            return Err(self.unavailable(reference.clone(), "must not be sent, because agents connect without TLS"));
+        }
         let value = self.credentials.as_ref().and_then(|credentials| credentials.get(reference));
         value
             .and_then(|value| std::str::from_utf8(value).ok())
@@ -155,7 +167,7 @@ impl MemberConnectionSettings {
     }
 
     fn unavailable(&self, reference: SourceReference, problem: &'static str) -> SettingsUnavailable {
-        SettingsUnavailable { settings: self.settings.name.clone(), reference, problem }
+        SettingsUnavailable::Value { settings: self.settings.name.clone(), reference, problem }
     }
 }
 

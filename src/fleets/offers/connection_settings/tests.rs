@@ -2,8 +2,8 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::revisions::{
+    connection_settings::RevisionConnection,
     credentials::{Credential, CredentialKind},
-    references::SourceKind,
 };
 
 fn secret(name: &str, key: &str) -> SourceReference {
@@ -22,30 +22,33 @@ fn literal(name: &str, value: &str) -> RevisionHeader {
 fn settings(certificate: RevisionCertificate) -> RevisionConnectionSettings {
     RevisionConnectionSettings {
         name: "edge".into(),
-        endpoint: "wss://opamp.example.com/v1/opamp".into(),
-        headers: vec![
-            literal("X-Site", "one"),
-            referring("Authorization", secret("edge-token", "header")),
-            literal("X-Site", "two"),
-        ],
-        certificate,
-        tls: Some(RevisionTls {
-            authorities: Some(SourceReference {
-                kind: SourceKind::ConfigMap,
-                name: "corp-ca".into(),
-                key: "ca.crt".into(),
+        opamp: Some(RevisionConnection {
+            endpoint: "wss://opamp.example.com/v1/opamp".into(),
+            headers: vec![
+                literal("X-Site", "one"),
+                referring("Authorization", secret("edge-token", "header")),
+                literal("X-Site", "two"),
+            ],
+            certificate,
+            tls: Some(RevisionTls {
+                authorities: Some(SourceReference {
+                    kind: SourceKind::ConfigMap,
+                    name: "corp-ca".into(),
+                    key: "ca.crt".into(),
+                }),
+                system_authorities: SystemCas::Trusted,
+                min_version: Some("1.3".into()),
+                max_version: None,
+                cipher_suites: vec!["TLS_AES_128_GCM_SHA256".into()],
+                verification: RevisionVerification::Required,
             }),
-            system_authorities: SystemCas::Trusted,
-            min_version: Some("1.3".into()),
-            max_version: None,
-            cipher_suites: vec!["TLS_AES_128_GCM_SHA256".into()],
-            verification: RevisionVerification::Required,
-        }),
-        proxy: Some(RevisionProxy {
-            url: "https://proxy.example.com:8443".into(),
-            connect_headers: vec![referring("Proxy-Authorization", secret("proxy", "header"))],
+            proxy: Some(RevisionProxy {
+                url: "https://proxy.example.com:8443".into(),
+                connect_headers: vec![referring("Proxy-Authorization", secret("proxy", "header"))],
+            }),
         }),
         heartbeat_seconds: 45,
+        ..RevisionConnectionSettings::default()
     }
 }
 
@@ -71,10 +74,7 @@ fn connection(
 }
 
 fn resolved(connection: &MemberConnectionSettings) -> OpampSettings {
-    match connection.resolve() {
-        Ok(ResolvedConnectionSettings::Complete(settings)) => settings,
-        other => panic!("{other:?}"),
-    }
+    connection.opamp(None).expect("complete").expect("settings")
 }
 
 fn headers(settings: &OpampSettings) -> Vec<(&str, &str)> {
@@ -114,12 +114,12 @@ fn shared_certificate_includes_its_key_and_optional_ca() {
 #[test]
 fn agent_with_issued_certificate_is_not_offered_the_enrollment_token() {
     let mut values = values();
-    let issued = |values: &BTreeMap<_, _>| match connection(settings(RevisionCertificate::Issued), values).resolve() {
-        Ok(ResolvedConnectionSettings::NeedsCertificate(incomplete)) => {
-            let own = Certificate { certificate: "own".into(), private_key: None, authority: None };
-            incomplete.with(own)
-        }
-        other => panic!("{other:?}"),
+    let own = Certificate { certificate: "own".into(), private_key: None, authority: None };
+    let issued = |values: &BTreeMap<_, _>| {
+        connection(settings(RevisionCertificate::Issued), values)
+            .opamp(Some(&own))
+            .expect("complete")
+            .expect("settings")
     };
     let offered = issued(&values);
     assert_eq!(headers(&offered), [("X-Site", "one"), ("X-Site", "two")]);
@@ -127,7 +127,7 @@ fn agent_with_issued_certificate_is_not_offered_the_enrollment_token() {
     // The token's Secret was deleted.
     values.get_mut(&secret("edge-token", "header")).expect("the token").value = "".into();
     assert_eq!(issued(&values), offered);
-    assert!(connection(settings(RevisionCertificate::None), &values).resolve().is_err(), "others need it");
+    assert!(connection(settings(RevisionCertificate::None), &values).opamp(None).is_err(), "others need it");
 }
 
 #[test]
@@ -136,24 +136,21 @@ fn connection_settings_are_unavailable_if_a_credential_is_missing() {
     for missing in values().into_keys() {
         let mut values = values();
         values.remove(&missing);
-        let withheld = SettingsUnavailable {
+        let withheld = SettingsUnavailable::Value {
             settings: "edge".into(),
             reference: missing.clone(),
             problem: "is missing or invalid",
         };
-        assert_eq!(connection(certificate(), &values).resolve(), Err(withheld), "{missing}");
+        assert_eq!(connection(certificate(), &values).opamp(None), Err(withheld), "{missing}");
     }
     let unknown = MemberConnectionSettings { credentials: None, ..connection(certificate(), &values()) };
-    let withheld = unknown.resolve().expect_err("nothing is known").to_string();
+    let withheld = unknown.opamp(None).expect_err("nothing is known").to_string();
     assert_eq!(withheld, "ConnectionSettings edge: key header of Secret edge-token is missing or invalid");
-    let literal = RevisionConnectionSettings {
-        headers: vec![literal("a", "b")],
-        tls: None,
-        proxy: None,
-        ..settings(RevisionCertificate::None)
-    };
+    let mut plain = settings(RevisionCertificate::None);
+    let opamp = plain.opamp.as_mut().expect("settings");
+    (opamp.headers, opamp.tls, opamp.proxy) = (vec![literal("a", "b")], None, None);
     assert!(
-        MemberConnectionSettings { settings: Arc::new(literal), ..unknown }.resolve().is_ok(),
+        MemberConnectionSettings { settings: Arc::new(plain), ..unknown }.opamp(None).is_ok(),
         "it refers to nothing"
     );
 }
@@ -162,21 +159,19 @@ fn connection_settings_are_unavailable_if_a_credential_is_missing() {
 fn withholds_connection_settings_with_secrets_without_tls() {
     let plain =
         |settings| MemberConnectionSettings { secrets: SecretContent::Withheld, ..connection(settings, &values()) };
-    let withheld = plain(settings(RevisionCertificate::None)).resolve().expect_err("it would be readable on the way");
+    let withheld = plain(settings(RevisionCertificate::None)).opamp(None).expect_err("it would be readable on the way");
     assert!(withheld.to_string().contains("without TLS"), "{withheld}");
-    let public = RevisionConnectionSettings {
-        headers: vec![literal("a", "b")],
-        proxy: None,
-        ..settings(RevisionCertificate::None)
-    };
-    assert!(plain(public).resolve().is_ok(), "a CA in a ConfigMap is no secret");
+    let mut public = settings(RevisionCertificate::None);
+    let opamp = public.opamp.as_mut().expect("settings");
+    (opamp.headers, opamp.proxy) = (vec![literal("a", "b")], None);
+    assert!(plain(public).opamp(None).is_ok(), "a CA in a ConfigMap is no secret");
 }
 
 #[test]
 fn no_value_is_ever_shown() {
     let connection = connection(settings(RevisionCertificate::Secret("client".into())), &values());
     let mut literal_token = settings(RevisionCertificate::None);
-    literal_token.headers = vec![literal("Authorization", "Bearer literal-canary")];
-    let shown = format!("{connection:?} {:?} {literal_token:?} {:?}", connection.resolve(), values());
+    literal_token.opamp.as_mut().expect("settings").headers = vec![literal("Authorization", "Bearer literal-canary")];
+    let shown = format!("{connection:?} {:?} {literal_token:?} {:?}", connection.opamp(None), values());
     assert!(!shown.contains("canary"), "{shown}");
 }

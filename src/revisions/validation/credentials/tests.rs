@@ -37,7 +37,7 @@ fn settings() -> RevisionConnectionSettings {
         "certificate": {"source": "Secret", "secretRef": {"name": "client"}},
         "tls": {"caFrom": reference("corp-ca", "ca.crt")},
     });
-    to_revision_settings("edge", &serde_json::from_value(spec).expect("a spec")).expect("settings")
+    to_revision_settings("edge", &serde_json::from_value(json!({"opamp": spec})).expect("a spec")).expect("settings")
 }
 
 fn reference(name: &str, key: &str) -> SourceReference {

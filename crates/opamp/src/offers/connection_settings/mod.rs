@@ -10,7 +10,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use bytes::Bytes;
 use prost::Message;
@@ -30,7 +30,13 @@ use crate::{
 
 pub(super) const RULES: OfferRules = OfferRules {
     announced_with: ServerCapabilities::OffersConnectionSettings,
-    accepted_with: &[Capability::AcceptsOpAmpConnectionSettings],
+    accepted_with: &[
+        Capability::AcceptsOpAmpConnectionSettings,
+        Capability::ReportsOwnMetrics,
+        Capability::ReportsOwnTraces,
+        Capability::ReportsOwnLogs,
+        Capability::AcceptsOtherConnectionSettings,
+    ],
     reported_with: Capability::ReportsConnectionSettingsStatus,
     delivery: OfferDelivery::Once,
     reports_progress: false,
@@ -85,6 +91,41 @@ pub struct OpampSettings {
     pub proxy: Option<Proxy>,
     /// The heartbeat interval in seconds. 0 disables heartbeats (HB-03).
     pub heartbeat_seconds: u64,
+}
+
+/// How an agent connects to a destination other than the OpAMP server, with all references resolved.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Destination {
+    /// What the agent uses the destination for.
+    pub kind: DestinationKind,
+    /// The address. For own telemetry, it is a complete OTLP/HTTP URL (CON-19).
+    pub endpoint: String,
+    /// HTTP headers that the agent sends with each request, in this order.
+    pub headers: Vec<HttpHeader>,
+    /// The client certificate.
+    pub certificate: Option<Certificate>,
+    /// How the agent verifies the destination. `None`: the agent keeps its current settings (CON-22).
+    pub tls: Option<OpampTlsSettings>,
+    /// The proxy. `None`: the agent keeps its current proxy (CON-23).
+    pub proxy: Option<Proxy>,
+}
+
+/// What an agent uses a destination for (CON-01).
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum DestinationKind {
+    /// The agent's own metrics.
+    OwnMetrics,
+    /// The agent's own traces.
+    OwnTraces,
+    /// The agent's own logs.
+    OwnLogs,
+    /// A purpose that the agent defines (CON-21).
+    Other {
+        /// The name by which the agent knows the destination.
+        name: String,
+        /// Further settings that the agent defines.
+        settings: BTreeMap<String, String>,
+    },
 }
 
 /// An HTTP header.
@@ -203,27 +244,84 @@ pub enum IncompleteSettings {
     ProxyUrl,
 }
 
+/// Creates the offer of these sections for one agent, which must accept each of them. The same values for the same kind
+/// of agent produce the same bytes and hash in every replica and version.
+pub fn encode_offer(
+    opamp: Option<&OpampSettings>,
+    destinations: &[Destination],
+    recipient: Recipient,
+) -> Result<EncodedOffer, IncompleteSettings> {
+    let opamp = opamp.map(|opamp| opamp.encode(recipient)).transpose()?;
+    let heartbeat = opamp.as_ref().map(|opamp| Duration::from_secs(opamp.heartbeat_interval_seconds));
+    let mut settings = ConnectionSettingsOffers { opamp, ..ConnectionSettingsOffers::default() };
+    for destination in destinations {
+        destination.add_to(&mut settings);
+    }
+    let hash = OfferHash::of(&settings.encode_to_vec());
+    settings.hash = Bytes::copy_from_slice(hash.as_bytes());
+    let message = ServerToAgent { connection_settings: Some(settings), ..ServerToAgent::default() };
+    Ok(EncodedOffer { hash, encoded: message.encode_to_vec().into(), heartbeat })
+}
+
+impl DestinationKind {
+    /// Returns the capability of the agents that accept such a destination (CON-03, CON-04).
+    #[must_use]
+    pub fn capability(&self) -> Capability {
+        match self {
+            Self::OwnMetrics => Capability::ReportsOwnMetrics,
+            Self::OwnTraces => Capability::ReportsOwnTraces,
+            Self::OwnLogs => Capability::ReportsOwnLogs,
+            Self::Other { .. } => Capability::AcceptsOtherConnectionSettings,
+        }
+    }
+}
+
+impl Destination {
+    fn add_to(&self, offers: &mut ConnectionSettingsOffers) {
+        let encoded = messages::TelemetryConnectionSettings {
+            destination_endpoint: self.endpoint.clone(),
+            // Without the field, the agent would keep its previous headers and send them to a new endpoint (CON-21).
+            headers: Some(encode_headers(&self.headers).unwrap_or_default()),
+            certificate: self.certificate.as_ref().map(Certificate::encode),
+            tls: self.tls.as_ref().map(OpampTlsSettings::encode),
+            proxy: self.proxy.as_ref().map(Proxy::encode),
+        };
+        match &self.kind {
+            DestinationKind::OwnMetrics => offers.own_metrics = Some(encoded),
+            DestinationKind::OwnTraces => offers.own_traces = Some(encoded),
+            DestinationKind::OwnLogs => offers.own_logs = Some(encoded),
+            DestinationKind::Other { name, settings } => {
+                let other = messages::OtherConnectionSettings {
+                    destination_endpoint: encoded.destination_endpoint,
+                    headers: encoded.headers,
+                    certificate: encoded.certificate,
+                    other_settings: settings.clone(),
+                    tls: encoded.tls,
+                    proxy: encoded.proxy,
+                };
+                offers.other_connections.insert(name.clone(), other);
+            }
+        }
+    }
+}
+
 impl OpampSettings {
-    /// Creates the offer for one agent. The same values for the same kind of agent produce the same bytes and hash in
-    /// every replica and version.
+    /// Creates an offer that contains only these settings.
     pub fn offer(&self, recipient: Recipient) -> Result<EncodedOffer, IncompleteSettings> {
+        encode_offer(Some(self), &[], recipient)
+    }
+
+    fn encode(&self, recipient: Recipient) -> Result<OpAmpConnectionSettings, IncompleteSettings> {
         self.check()?;
         let tls = self.tls.clone().or_else(|| self.uses_tls().then(OpampTlsSettings::with_system_authorities));
-        let heartbeat_seconds = self.heartbeat_seconds_for(recipient);
-        let opamp = OpAmpConnectionSettings {
+        Ok(OpAmpConnectionSettings {
             destination_endpoint: self.endpoint.clone(),
             headers: encode_headers(&self.headers),
             certificate: self.certificate_for(recipient, tls.as_ref()),
-            heartbeat_interval_seconds: heartbeat_seconds,
+            heartbeat_interval_seconds: self.heartbeat_seconds_for(recipient),
             tls: tls.as_ref().map(OpampTlsSettings::encode),
             proxy: self.proxy.as_ref().map(Proxy::encode),
-        };
-        let mut settings = ConnectionSettingsOffers { opamp: Some(opamp), ..ConnectionSettingsOffers::default() };
-        let hash = OfferHash::of(&settings.encode_to_vec());
-        settings.hash = Bytes::copy_from_slice(hash.as_bytes());
-        let message = ServerToAgent { connection_settings: Some(settings), ..ServerToAgent::default() };
-        let heartbeat = Some(Duration::from_secs(heartbeat_seconds));
-        Ok(EncodedOffer { hash, encoded: message.encode_to_vec().into(), heartbeat })
+        })
     }
 
     fn check(&self) -> Result<(), IncompleteSettings> {

@@ -30,7 +30,7 @@ fn offers_connection_settings_only_to_agents_that_accept_them() {
     for (capabilities, expected) in [
         (0x1, None),
         (CAPABLE, None),
-        (!0x100, None),
+        (!0x3e0, None), // the bits of all five sections
         (0x101, Some("new")),
         (ACCEPTS_SETTINGS, Some("new")),
         (REPORTS_SETTINGS, Some("new")),

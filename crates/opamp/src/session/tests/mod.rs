@@ -1,6 +1,7 @@
 //! Transcripts: messages of an agent and the replies to them. The harness checks the invariants after every step.
 
 mod certificates;
+mod commands;
 mod connection_settings;
 mod convergence;
 mod duplicates;

@@ -1,0 +1,152 @@
+//! Users' requests to restart an agent and to give it a new instance UID.
+
+use std::time::Duration;
+
+use opamp::{InstanceUid, messages::RemoteConfigStatuses};
+use opamp_server::now;
+use serde_json::{Value, json};
+
+use super::{
+    bench::{Agent, Replica, Socket, advance, new_uid, offered, settled},
+    credentials::{decide, edge, issued_to, manual, next_year, principal, token},
+};
+use crate::api::condition::ConditionType::{Accepted, CommandSent, Ready};
+
+const PAST: &str = "2020-01-01T12:00:00.5Z";
+const ACCEPTS_RESTART: u64 = 0x400;
+
+fn join(replica: &Replica, mut agent: Agent, capabilities: u64) -> (Socket, Agent) {
+    let socket = replica.open_by(&token());
+    agent.capabilities |= capabilities;
+    agent.join(&socket);
+    (socket, agent)
+}
+
+fn patch(replica: &Replica, agent: &Agent, spec: &Value) {
+    replica.server.modify("telemetry", &agent.uid.to_string(), &json!({"spec": spec}));
+}
+
+async fn request(replica: &Replica, agent: &Agent, command: &str, at: &str) {
+    replica.settled().await;
+    patch(replica, agent, &json!({command: {"requestedAt": at}}));
+    replica.settled().await;
+}
+
+fn restarts(socket: &Socket) -> usize {
+    socket.pushed().iter().filter(|message| message.command.is_some()).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_later_request_restarts_the_agent_once() {
+    let replica = Replica::alone(vec![edge()]);
+    let (socket, agent) = join(&replica, Agent::new(), ACCEPTS_RESTART);
+    for (at, expected) in [(PAST, 1), (PAST, 0), ("2020-01-01T11:00:00Z", 0), ("2020-01-01T12:00:01Z", 1)] {
+        request(&replica, &agent, "restart", at).await;
+        assert_eq!(restarts(&socket), expected, "{at}");
+        assert_eq!(replica.condition(agent.uid, CommandSent), "True, CommandGranted");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_with_a_late_watch_does_not_repeat_a_restart() {
+    // CMD-04
+    let one = Replica::alone(vec![edge()]);
+    let (socket, agent) = join(&one, Agent::new(), ACCEPTS_RESTART);
+    one.settled().await;
+    let two = Replica::with(one.server.clone(), ("opamp-operator-1", "other"), vec![edge()]);
+    request(&one, &agent, "restart", PAST).await;
+    assert_eq!(restarts(&socket), 1);
+    one.kill();
+    let (socket, agent) = join(&two, Agent::of(agent.uid), ACCEPTS_RESTART);
+    two.settled().await;
+    assert_eq!((two.holder(agent.uid).0.as_str(), restarts(&socket)), ("opamp-operator-1", 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn condition_shows_that_the_agent_cannot_restart() {
+    // CMD-03
+    let replica = Replica::alone(vec![edge()]);
+    let (socket, agent) = join(&replica, Agent::new(), 0);
+    request(&replica, &agent, "restart", PAST).await;
+    assert_eq!(replica.condition(agent.uid, CommandSent), "False, RestartUnsupported");
+    assert_eq!((restarts(&socket), replica.condition(agent.uid, Ready).as_str()), (0, "True, AsDesired"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn same_request_restarts_many_agents_evenly_over_the_period() {
+    let replica = Replica::alone(vec![edge()]);
+    let agents = (1..=100).map(|number| Agent::of(InstanceUid::from_wire(&[number; 16]).unwrap()));
+    let all: Vec<_> = agents.map(|agent| join(&replica, agent, ACCEPTS_RESTART)).collect();
+    replica.settled().await;
+    let spec =
+        json!({"restart": {"requestedAt": (now().wall + Duration::from_secs(60)).to_string(), "spreadOver": "1h"}});
+    for (_, agent) in &all {
+        patch(&replica, agent, &spec);
+    }
+    replica.settled().await;
+    assert_eq!(replica.condition(all[0].1.uid, CommandSent), "False, CommandScheduled");
+    advance(Duration::from_secs(60)).await;
+    let mut quarters = [0_usize; 4];
+    for count in &mut quarters {
+        advance(Duration::from_secs(900)).await;
+        replica.settled().await;
+        *count = all.iter().map(|(socket, _)| restarts(socket)).sum();
+    }
+    // The mean is 25, and three standard deviations are 13.
+    assert!(quarters.iter().all(|count| (12..=38).contains(count)), "{quarters:?}");
+    assert_eq!(quarters.iter().sum::<usize>(), 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_uid_keeps_identity_approval_and_failures_at_every_replica() {
+    // AMB-13
+    let one = Replica::alone(vec![manual()]);
+    let (socket, mut agent) = join(&one, Agent::new(), 0);
+    one.settled().await;
+    decide(&one, agent.uid, "Approved");
+    one.settled().await;
+    let hash = offered(&socket.pushed()[0]).expect("an offer");
+    socket.send_one(&agent.about(&hash, RemoteConfigStatuses::Failed, "no such exporter"));
+    request(&one, &agent, "reidentify", PAST).await;
+    let uid = new_uid(&socket.pushed()[0]).expect("a new uid");
+    assert_eq!(new_uid(&socket.send_one(&agent.heartbeat())), Some(uid), "the same until the agent uses it");
+    assert_eq!(one.status(agent.uid).commands.new_instance_uid, Some(uid.to_string()));
+
+    let two = Replica::with(one.server.clone(), ("opamp-operator-1", "other"), vec![manual()]);
+    let other = two.poll_by(&principal("serviceaccount:telemetry/collector"), &Agent::of(uid).report());
+    assert!(new_uid(&other).is_some(), "another identity cannot use the uid");
+    assert_eq!(offered(&two.poll_by(&token(), &Agent::of(uid).report())), None, "the failed offer");
+    settled(&[&one, &two]).await;
+    assert_eq!((two.condition(uid, Accepted).as_str(), two.holder(uid).1), ("True, Admitted", 2));
+    decide(&two, uid, "Denied");
+    two.settled().await;
+    assert_eq!(two.condition(uid, Accepted), "False, Denied");
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_uid_admits_neither_a_pending_nor_a_denied_agent() {
+    let replica = Replica::alone(vec![manual()]);
+    let (socket, mut agent) = join(&replica, Agent::new(), 0);
+    request(&replica, &agent, "reidentify", PAST).await;
+    agent.uid = new_uid(&socket.pushed()[0]).expect("a new uid");
+    assert_eq!(agent.join(&socket), None);
+    replica.settled().await;
+    assert_eq!(replica.condition(agent.uid, Accepted), "False, PendingApproval");
+    patch(&replica, &agent, &json!({"access": "Denied", "reidentify": {"requestedAt": PAST}}));
+    replica.settled().await;
+    assert_eq!(replica.condition(agent.uid, CommandSent), "False, AgentOffline");
+    assert_eq!(replica.server.list().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn previous_certificate_authenticates_the_new_uid() {
+    // CSR-11
+    let (replica, mut agent) = (Replica::alone(vec![edge()]), Agent::new());
+    let certificate = issued_to(agent.uid, 1, next_year());
+    replica.poll_by(&certificate, &agent.report());
+    request(&replica, &agent, "reidentify", PAST).await;
+    agent.uid = new_uid(&replica.poll_by(&certificate, &agent.heartbeat())).expect("a new uid");
+    assert_eq!(new_uid(&replica.poll_by(&certificate, &agent.report())), None);
+    replica.settled().await;
+    assert_eq!((replica.holder(agent.uid).1, replica.status(agent.uid).certificate), (2, None));
+}

@@ -1,0 +1,41 @@
+//! Acts on `spec.reoffer`, `spec.restart` and `spec.reidentify`.
+
+use opamp::session::OneTimeMessage;
+
+use super::AgentUpdate;
+use crate::{
+    agent_status::{agent_summary::RequestsSummary, queue::Urgency},
+    api::command::GrantedCommand,
+};
+
+impl AgentUpdate<'_> {
+    /// Sends what this process has granted since the previous state of the object. The status shows a grant first, so
+    /// that no replica grants the request again after a crash.
+    pub(super) fn send_granted(&mut self, requests: &RequestsSummary, previous: &RequestsSummary) {
+        // A late watch can deliver the grant of another replica together with a write of this one.
+        let is_ours = |granted: &GrantedCommand| granted.incarnation == self.inputs.settings.owner.incarnation;
+        if previous.reoffer_granted < requests.reoffer_granted {
+            self.state.session.reoffer();
+        }
+        if requests.restart != previous.restart && requests.restart.as_ref().is_some_and(is_ours) {
+            self.state.session.restart();
+        }
+        if requests.reidentify != previous.reidentify
+            && requests.reidentify.as_ref().is_some_and(is_ours)
+            && let Some(new_uid) = requests.new_uid
+        {
+            self.state.session.enqueue(OneTimeMessage::Reidentify(new_uid));
+        }
+        self.needs_push |= requests != previous;
+    }
+
+    /// Writes the status when a scheduled command is due, so that the writer grants it. Sets the deadline for the next.
+    pub(super) fn schedule_commands(&mut self) {
+        let (was_scheduled, now) = (self.state.next_command_at.take().is_some(), self.now);
+        let Some(RequestsSummary { due, .. }) = self.state.requests() else { return };
+        let is_due = was_scheduled && due.iter().any(|at| *at <= now.wall);
+        let delay = due.iter().filter(|at| **at > now.wall).min().map(|at| at.duration_since(now.wall).unsigned_abs());
+        self.state.next_command_at = delay.and_then(|delay| now.instant.checked_add(delay)).map(Box::new);
+        self.write(is_due.then_some(Urgency::Configuration));
+    }
+}
