@@ -127,3 +127,17 @@ async fn controls_a_rollout() {
     plugin.prints("rollout unpin edge", 0, "unpinned").await;
     swarm.at_least(1, Reached::running("level: debug"), SOON).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarts_the_members_of_a_fleet_that_accept_it() {
+    let scenario = Scenario::begin("plugin-restart").await;
+    let (operator, plugin) = (scenario.operator().await, Plugin(&scenario, &scenario.namespace));
+    scenario.apply(&[fleet("edge").build()]);
+    scenario.fleet_counts("edge", &[("matched", 0)], SOON).await;
+    let able = agents(2, "edge").flag("-restarts").start(&operator.websocket());
+    let unable = agents(1, "edge").seed("unable").start(&operator.websocket());
+    scenario.fleet_counts("edge", &[("connected", 3)], SOON).await;
+    plugin.prints(&format!("restart {}", unable.uids().await[0]), 2, "lacks the capability").await;
+    plugin.prints("restart --fleet edge --spread-over 2s", 0, "restarts 2 agents within 2s").await;
+    able.all(Reached::switched(1), SOON).await;
+}

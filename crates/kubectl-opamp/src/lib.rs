@@ -8,6 +8,7 @@ mod cluster;
 mod diff;
 mod enroll;
 mod explain;
+mod restart;
 mod rollout;
 mod status;
 mod terminal;
@@ -49,6 +50,8 @@ enum PluginCommand {
     Diff(diff::DiffArguments),
     /// Approve agents, or list the agents that wait for approval.
     Approve(approve::ApproveArguments),
+    /// Restart agents, or all agents of a fleet over a period.
+    Restart(restart::RestartArguments),
 }
 
 /// Runs the command in the arguments of the process.
@@ -70,6 +73,7 @@ async fn dispatch(PluginArguments { command, cluster }: PluginArguments) -> anyh
         PluginCommand::Explain(command) => explain::run(&command, &connect.await?).await,
         PluginCommand::Enroll(arguments) => enroll::run(&arguments, &connect.await?).await,
         PluginCommand::Diff(arguments) => diff::run(&arguments, &connect.await?).await,
+        PluginCommand::Restart(arguments) => restart::run(&arguments, &connect.await?).await,
         PluginCommand::Approve(arguments) => approve::run(&arguments, &connect.await?).await,
     }
 }
