@@ -25,7 +25,7 @@ pub(super) struct AcknowledgedAgent {
     /// Empty until the object is read.
     pub(super) resource_version: Box<str>,
     pub(super) generation: i64,
-    /// The spec, if it contains a command.
+    /// The spec, if it contains a command or can replace the approval in the status.
     pub(super) spec: Option<Box<AgentSpec>>,
     status: Box<str>,
     /// If present, `status` omits these attributes. They share their memory with the session.
@@ -82,7 +82,9 @@ impl AcknowledgedAgent {
     /// Updates the copy after the object was created or written. `reported` are the attributes of the session.
     pub(super) fn update(&mut self, mut stored: DynamicObject, reported: Option<&Attributes>) {
         let spec = AgentSpec::deserialize(&stored.data["spec"]).ok();
-        self.spec = spec.filter(|spec| spec.restart.is_some() || spec.reidentify.is_some()).map(Box::new);
+        let has_approval = stored.data["status"]["approvedAs"].is_string();
+        self.spec =
+            spec.filter(|spec| has_approval || spec.restart.is_some() || spec.reidentify.is_some()).map(Box::new);
         let (metadata, status) = (stored.metadata, &mut stored.data["status"]);
         self.attributes = reported.filter(|reported| json!(attributes(reported)) == status["attributes"]).cloned();
         if self.attributes.is_some() {

@@ -38,10 +38,13 @@ impl RequestedCommands<'_> {
         };
         let restart = self.spec.restart.as_ref().filter(|_| accepts_restart(status));
         let commands = &mut status.commands;
-        if let Some(granted) = grant(restart, commands.restart.as_ref()) {
-            commands.restart = Some(granted);
-        }
-        let granted = grant(self.spec.reidentify.as_ref(), commands.reidentify.as_ref())?;
+        // A new instance UID ends the session, so a restart in the same write would never be sent.
+        let Some(granted) = grant(self.spec.reidentify.as_ref(), commands.reidentify.as_ref()) else {
+            if let Some(granted) = grant(restart, commands.restart.as_ref()) {
+                commands.restart = Some(granted);
+            }
+            return None;
+        };
         let new_uid = InstanceUid::derive(granted.requested_at.0, object_uid);
         (commands.reidentify, commands.new_instance_uid) = (Some(granted), Some(new_uid.to_string()));
         Some(new_uid)

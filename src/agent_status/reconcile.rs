@@ -223,6 +223,7 @@ impl AgentWrite<'_> {
         let previous = self.object.previous();
         let mut status = render(view, &previous, context);
         let Some(spec) = &self.object.spec else { return (json!(status), None) };
+        status.commands.approved_as.take_if(|_| spec.access.is_some());
         let commands = RequestedCommands { uid: self.uid, spec, now: context.now };
         // The view may not show a denial yet. A denied agent must not get another instance UID.
         let is_denied = matches!(spec.access, Some(Access::Denied | Access::Revoked));

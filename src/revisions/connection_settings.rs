@@ -266,14 +266,15 @@ impl RevisionConnectionSettings {
         own.into_iter().filter_map(|(kind, connection)| Some((kind, connection.as_ref()?))).chain(others)
     }
 
-    /// Returns the capabilities for the sections that are new or differ from the previous settings.
+    /// Returns the capabilities for the sections that differ from the previous settings, and for removed destinations.
     #[must_use]
     pub fn changed_sections(&self, previous: Option<&Self>) -> Vec<Capability> {
         let has_same_opamp =
             previous.is_some_and(|it| it.opamp == self.opamp && it.heartbeat_seconds == self.heartbeat_seconds);
         let opamp = (self.opamp.is_some() && !has_same_opamp).then_some(Capability::AcceptsOpAmpConnectionSettings);
         let known: Vec<_> = previous.into_iter().flat_map(Self::destinations).collect();
-        let changed = self.destinations().filter(|destination| !known.contains(destination));
+        let wanted: Vec<_> = self.destinations().collect();
+        let changed = known.iter().chain(&wanted).filter(|it| known.contains(it) != wanted.contains(it));
         changed.map(|(kind, _)| kind.capability()).chain(opamp).collect()
     }
 
@@ -465,6 +466,13 @@ mod tests {
                 "{case}"
             );
         }
+    }
+
+    #[test]
+    fn removed_destination_is_a_changed_section() {
+        let without = converted(json!({"endpoint": "wss://a"})).expect("it is complete");
+        let with = RevisionConnectionSettings { own_logs: without.opamp.clone(), ..without.clone() };
+        assert_eq!(without.changed_sections(Some(&with)), [Capability::ReportsOwnLogs]);
     }
 
     #[test]

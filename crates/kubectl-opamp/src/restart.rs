@@ -50,10 +50,17 @@ pub(crate) async fn run(arguments: &RestartArguments, cluster: &Cluster<'_>) -> 
     ensure!(!agents.is_empty(), "found no agent that accepts restart commands");
     let request =
         json!({"spec": {"restart": {"requestedAt": format!("{:.0}", Timestamp::now()), "spreadOver": period}}});
+    let mut failed = 0_usize;
     for name in agents.iter().map(Agent::name_any) {
-        api.patch_metadata(&name, &PatchParams::default(), &Patch::Merge(&request)).await?;
-        say(&format!("agent.opamp.dev/{name} restart requested"))?;
+        match api.patch_metadata(&name, &PatchParams::default(), &Patch::Merge(&request)).await {
+            Ok(_) => say(&format!("agent.opamp.dev/{name} restart requested"))?,
+            Err(error) => {
+                failed += 1;
+                note(&format!("Cannot restart Agent {name}: {error}"));
+            }
+        }
     }
+    ensure!(failed == 0, "{} failed; repeat the command only for these agents", count(failed, "request"));
     let when = period.map_or_else(|| "now".into(), |period| format!("within {period}"));
     note(&format!(
         "The operator restarts {} {when}. Offline agents restart when they connect.",

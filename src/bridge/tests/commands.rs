@@ -121,13 +121,17 @@ async fn new_uid_keeps_identity_approval_and_failures_at_every_replica() {
     decide(&two, uid, "Denied");
     two.settled().await;
     assert_eq!(two.condition(uid, Accepted), "False, Denied");
+    assert_eq!(two.status(uid).commands.approved_as, None, "the approval does not return");
 }
 
 #[tokio::test(start_paused = true)]
 async fn new_uid_admits_neither_a_pending_nor_a_denied_agent() {
     let replica = Replica::alone(vec![manual()]);
-    let (socket, mut agent) = join(&replica, Agent::new(), 0);
-    request(&replica, &agent, "reidentify", PAST).await;
+    let (socket, mut agent) = join(&replica, Agent::new(), ACCEPTS_RESTART);
+    replica.settled().await;
+    patch(&replica, &agent, &json!({"restart": {"requestedAt": PAST}, "reidentify": {"requestedAt": PAST}}));
+    replica.settled().await;
+    assert_eq!(replica.status(agent.uid).commands.restart, None, "the restart would not be sent");
     agent.uid = new_uid(&socket.pushed()[0]).expect("a new uid");
     assert_eq!(agent.join(&socket), None);
     replica.settled().await;

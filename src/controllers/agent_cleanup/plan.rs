@@ -125,7 +125,8 @@ impl CleanupPlanner {
         let owners: BTreeSet<HolderIdentity> =
             agents.iter().filter(|agent| agent.is_connected()).filter_map(owner).collect();
         let gone_replicas = liveness.gone(&owners, instant);
-        let surplus = self.surplus_objects(agents, instant);
+        let mut surplus = self.surplus_objects(agents, instant);
+        surplus.extend(agents.iter().filter_map(|agent| successor_to_withdraw(agent, agents)).map(key));
         if !self.needs_matching.is_empty() {
             let disconnected: BTreeSet<_> = agents.iter().filter(|it| is_disconnected(it)).map(|it| key(it)).collect();
             self.needs_matching.retain(|agent| disconnected.contains(agent));
@@ -211,13 +212,25 @@ fn is_disconnected(agent: &AgentSummary) -> bool {
 /// Returns whether the agent uses the new instance UID that a user has requested, and this object is no longer needed.
 /// It is needed to keep a denial, and to revoke a certificate that is still valid.
 fn has_moved(agent: &AgentSummary, agents: &[Arc<AgentSummary>], now: Timestamp) -> bool {
-    let Some(new_uid) = agent.requests.as_ref().and_then(|requests| requests.new_uid) else { return false };
-    let mut successors =
-        agents[agents.partition_point(|it| it.uid < new_uid)..].iter().take_while(|it| it.uid == new_uid);
-    // The operator creates the new object with epoch 1.
-    successors.any(|successor| successor.namespace == agent.namespace && successor.epoch() > 1)
-        && matches!(agent.access, None | Some(Access::Approved))
+    successor(agent, agents).is_some_and(|successor| successor.epoch() > 1)
+        && !is_denied(agent)
         && agent.certificate.as_ref().is_none_or(|certificate| certificate.not_after <= now)
+}
+
+/// Returns the unused object for the new instance UID of a denied agent. Its approval would admit the agent again.
+fn successor_to_withdraw<'a>(agent: &AgentSummary, agents: &'a [Arc<AgentSummary>]) -> Option<&'a AgentSummary> {
+    successor(agent, agents).filter(|successor| is_denied(agent) && !is_denied(successor) && successor.epoch() == 1)
+}
+
+/// Returns the object for the agent's new instance UID. It has epoch 1 until the agent uses it.
+fn successor<'a>(agent: &AgentSummary, agents: &'a [Arc<AgentSummary>]) -> Option<&'a AgentSummary> {
+    let new_uid = agent.requests.as_ref()?.new_uid?;
+    let mut objects = agents[agents.partition_point(|it| it.uid < new_uid)..].iter().take_while(|it| it.uid == new_uid);
+    objects.find(|it| it.namespace == agent.namespace).map(|it| &**it)
+}
+
+fn is_denied(agent: &AgentSummary) -> bool {
+    matches!(agent.access, Some(Access::Denied | Access::Revoked))
 }
 
 /// Returns whether a user has made a decision about the agent that its status does not show yet.
@@ -401,6 +414,19 @@ mod tests {
             let mut deletion = vec![CleanupTask::DeleteEffectiveConfig(secret.clone())];
             planner.skip_refused(&mut deletion, now);
             assert_eq!(deletion.is_empty(), second < 60, "{second}");
+        }
+    }
+
+    #[test]
+    fn denial_withdraws_a_new_uid_that_is_not_used_yet() {
+        for (access, epoch, expected) in
+            [("Denied", 1, true), ("Revoked", 1, true), ("Approved", 1, false), ("Denied", 2, false)]
+        {
+            let (mut old, new) = (agent(1, "shop", "False", 7), agent(2, "shop", "False", epoch));
+            old["spec"]["access"] = json!(access);
+            old["status"]["newInstanceUID"] = new["metadata"]["name"].clone();
+            let all = agents([old, new]);
+            assert_eq!(successor_to_withdraw(&all[0], &all).is_some(), expected, "{access}, {epoch}");
         }
     }
 

@@ -34,6 +34,7 @@ pub fn status_of_disconnected(
     let observed_generation = agent.metadata.generation.unwrap_or_default();
     let previous = AgentStatus { observed_generation, ..agent.status.clone()? };
     let mut status = status_without_session(&previous, gone, now)?;
+    status.commands.approved_as.take_if(|_| agent.spec.access.is_some());
     RequestedCommands { uid, spec: &agent.spec, now }.set_condition(&mut status, &previous.conditions);
     match agent.spec.access {
         Some(Access::Denied) => return Some(disconnected::access_denied(&status, AccessDenial::Denied, now)),
