@@ -9,7 +9,9 @@ use clap::{
 use opamp_server::Cidr;
 use tracing_subscriber::{EnvFilter, filter::ParseError};
 
-use crate::{certificates::server_names::parse_server_name, kubernetes::ObjectKey};
+use crate::{
+    certificates::server_names::parse_server_name, custom_messages::sink_hosts::HostPattern, kubernetes::ObjectKey,
+};
 
 /// `AgentFleet` is to telemetry agents what `Deployment` is to pods.
 #[derive(Debug, Parser)]
@@ -101,6 +103,20 @@ pub struct RunArguments {
     /// Address and port of /healthz, /readyz, /metrics and /crl
     #[arg(long, env = "OPAMP_OPERATOR_ADMIN_LISTEN", default_value = "0.0.0.0:8080", value_name = "ADDRESS")]
     pub admin_listen: SocketAddr,
+
+    /// Address and port for clients that send custom messages to agents [default: none]
+    #[arg(long, env = "OPAMP_OPERATOR_MESSAGES_LISTEN", value_name = "ADDRESS")]
+    pub messages_listen: Option<SocketAddr>,
+
+    /// Hosts that fleets may name as sinks of custom messages
+    #[arg(
+        long,
+        env = "OPAMP_OPERATOR_SINK_HOSTS",
+        value_delimiter = ',',
+        value_name = "A,B",
+        default_value = "*.{namespace}.svc,*.{namespace}.svc.cluster.local"
+    )]
+    pub sink_hosts: Vec<HostPattern>,
 
     /// The operator's own namespace, for Leases and unmatched agents [default: `POD_NAMESPACE`, then the kubeconfig's]
     #[arg(long, env = "OPAMP_OPERATOR_NAMESPACE", value_name = "NAME", value_parser = dns_label)]
@@ -230,8 +246,11 @@ impl RunArguments {
     pub fn contradiction(&self) -> Option<&'static str> {
         let ProxyArguments { trusted_proxies, proxy_protocol, client_certificate_header } = &self.proxies;
         let asks_for_proxies = *proxy_protocol || *client_certificate_header;
+        let receives_tokens = self.messages_listen.is_some_and(|address| !address.ip().is_loopback());
         if self.plaintext && self.tls_secret.is_some() {
             Some("--tls-secret and --plaintext cannot be used together")
+        } else if receives_tokens && self.plaintext && !self.plaintext_secrets {
+            Some("--messages-listen receives bearer tokens; with --plaintext it requires --plaintext-secrets")
         } else if asks_for_proxies && trusted_proxies.is_empty() {
             Some("--proxy-protocol and --client-certificate-header require --trusted-proxies")
         } else if !asks_for_proxies && !trusted_proxies.is_empty() {
@@ -381,6 +400,7 @@ mod tests {
         for arguments in [
             ["opamp-operator", "run", "--listen=nowhere"],
             ["opamp-operator", "run", "--path=v1"],
+            ["opamp-operator", "run", "--sink-hosts=https://example.com"],
             ["opamp-operator", "run", "--path=//"],
             ["opamp-operator", "run", "--max-agents=0"],
             ["opamp-operator", "run", "--log-format=xml"],
@@ -404,6 +424,8 @@ mod tests {
         for (flags, expected) in [
             (&[][..], None),
             (&["--plaintext"], None),
+            (&["--plaintext", "--messages-listen=127.0.0.1:4321"], None),
+            (&["--plaintext", "--messages-listen=0.0.0.0:4321"], Some("--plaintext-secrets")),
             (&["--tls-secret=opamp-system/opamp-tls"], None),
             (&["--trusted-proxies=10.0.0.0/8,::1", "--proxy-protocol"], None),
             (&["--plaintext", "--trusted-proxies=10.0.0.0/8", "--client-certificate-header"], None),

@@ -18,6 +18,7 @@
 //! | [`authentication`] | credential → identity; the limit on failed attempts; the audit log |
 //! | [`controllers`] | one controller for each kind of object that users create; they run only on the leader |
 //! | [`bridge`] | agents connected to this replica: sessions, access, offers |
+//! | [`custom_messages`] | custom messages over HTTP: from agents to sinks, and from clients to agents |
 
 mod agent_status;
 pub mod api;
@@ -26,6 +27,7 @@ mod bridge;
 pub mod certificates;
 pub mod command_line;
 mod controllers;
+mod custom_messages;
 mod effective_configs;
 pub mod fleets;
 pub mod kubernetes;

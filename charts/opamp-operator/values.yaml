@@ -51,12 +51,18 @@ tlsRoute:
   enabled: false
   parentRefs: []
 
+# A port and a Service for clients that send custom messages to agents. See docs/tasks/talk-to-an-agent.md.
+customMessages:
+  enabled: false
+
 # Opens the port for agents to all clients, and the port for metrics only to metricsFrom.
 networkPolicy:
   enabled: false
   metricsFrom:
   - namespaceSelector:
       matchLabels: {kubernetes.io/metadata.name: monitoring}
+  # The clients that can reach the port for custom messages, besides the replicas.
+  messagesFrom: []
 
 prometheus:
   # The ServiceMonitor and the rules need the Prometheus operator. Set the labels that your Prometheus selects.

@@ -15,5 +15,9 @@ spec:
   - name: backend
   enrollment:
     methods: [Anonymous]
+  customCapabilities:         # see docs/tasks/talk-to-an-agent.md
+  - capability: io.opentelemetry.discovery
+    sink:
+      url: http://discovery.telemetry.svc/events
   retention:
     disconnectedFor: Never

@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     agent_package::{PackageCounts, PackageReference},
-    condition, duration,
+    condition,
+    custom_capability::CustomCapability,
+    duration,
     enrollment::Enrollment,
     rollout::{RolloutPhase, RolloutStatus, RolloutStrategy},
     selector::AttributeSelector,
@@ -155,6 +157,13 @@ pub struct AgentFleetSpec {
     /// Default: `Hash`.
     #[serde(default)]
     pub effective_config: EffectiveConfigDetail,
+    /// The custom capabilities that the operator announces to members, at most
+    /// 16. It carries custom messages only for these. A change takes effect at
+    /// once and creates no revision.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["capability".into()]))]
+    pub custom_capabilities: Vec<CustomCapability>,
     /// When the operator deletes the objects of disconnected agents.
     #[serde(default)]
     pub retention: Retention,

@@ -11,6 +11,7 @@ pub mod command;
 pub mod condition;
 pub mod connection_settings;
 pub mod crds;
+pub mod custom_capability;
 pub mod duration;
 pub mod enrollment;
 pub mod identity;

@@ -39,6 +39,7 @@ mod metrics;
 pub mod principal;
 mod refusal;
 mod secret_watcher;
+pub(crate) mod senders;
 mod service_account;
 mod static_credentials;
 mod tls;

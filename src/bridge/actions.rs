@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Instant};
 
 use opamp::{
     InstanceUid,
+    messages::CustomMessage,
     reports::{EffectiveConfigSummary, EffectiveConfigText},
     session::{ConnectionId, Outbound},
 };
@@ -43,6 +44,8 @@ pub enum AgentAction {
     /// Reserves a slot in which the agent of this client waits for approval by the users of this fleet.
     ReserveApprovalSlot(Arc<FleetEntry>, AgentClient),
     StoreText(ReportedText),
+    /// Passes on a message from the agent, with the fleet that admits it.
+    PublishCustomMessage(Option<Arc<FleetEntry>>, CustomMessage),
     SubmitRequest(CertificateSubmission),
     AuditRefusedRequest(CertificateHolder, String),
     Audit(AccessDecision),

@@ -40,8 +40,12 @@ mod update;
 #[cfg(test)]
 mod tests;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
+use opamp::{InstanceUid, messages::CustomMessage, session::CustomMessageError};
 use opamp_server::ServerCertificate;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -56,7 +60,7 @@ use crate::{
     authentication::audit::AccessAuditLog,
     certificates::{audit::CertificateAuditLog, certificate_cache::CertificateCache, trust_store::TrustStore},
     effective_configs::Store,
-    fleets::FleetCache,
+    fleets::{FleetCache, FleetEntry},
     log_limiter::{LogLimiter, MAX_KINDS},
 };
 
@@ -93,6 +97,9 @@ pub struct BridgeDependencies {
     pub listener: Arc<ServerCertificate>,
 }
 
+/// Receives each custom message of an agent, with the fleet that admits the agent. It must not block.
+type CustomMessageSubscriber = Box<dyn Fn(Option<&Arc<FleetEntry>>, InstanceUid, CustomMessage) + Send + Sync>;
+
 /// The sessions of this replica and their dependencies.
 pub struct Bridge {
     settings: BridgeSettings,
@@ -113,6 +120,7 @@ pub struct Bridge {
     write_warning_limiter: LogLimiter<(String, String), ()>,
     /// Limits the audit lines for decisions that clients can trigger at any rate.
     access_log: AccessAuditLog,
+    custom_message_subscriber: OnceLock<CustomMessageSubscriber>,
     metrics: SessionMetrics,
 }
 
@@ -133,9 +141,26 @@ impl Bridge {
             pending_approvals: Mutex::new(PendingApprovals::new(settings.max_pending)),
             write_warning_limiter: LogLimiter::new(WRITE_WARNING_INTERVAL, MAX_KINDS),
             access_log: AccessAuditLog::default(),
+            custom_message_subscriber: OnceLock::new(),
             settings,
             parts,
             metrics,
         })
+    }
+
+    /// Sets the only subscriber. It is not a dependency, because it needs the bridge for its replies.
+    pub fn subscribe_to_custom_messages(&self, subscriber: CustomMessageSubscriber) {
+        self.custom_message_subscriber.get_or_init(|| subscriber);
+    }
+
+    /// Queues a custom message for a member of a fleet in this namespace.
+    pub fn send_custom_message(
+        &self,
+        namespace: &str,
+        uid: InstanceUid,
+        message: CustomMessage,
+    ) -> Result<(), CustomMessageError> {
+        let slot = self.sessions.find(uid).ok_or(CustomMessageError::AgentOffline)?;
+        self.update_slot(&slot, None, |update| update.send_custom_message(namespace, message)).0
     }
 }

@@ -255,6 +255,7 @@ mod tests {
             selector: AttributeSelector::default(),
             enrollment: Enrollment { methods: Some(vec![EnrollmentMethod::Anonymous]), ..Enrollment::default() },
             effective_config: EffectiveConfigDetail::Hash,
+            custom_capabilities: Vec::new(),
             offering: Offering::NoRevision,
             history: Vec::new(),
             credentials: None,

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     api::{
         agent_fleet::{AgentFleet, AgentFleetStatus, EffectiveConfigDetail},
+        custom_capability::CustomCapability,
         enrollment::{Enrollment, EnrollmentMethod},
         identity::{Audience, Identity},
         selector::AttributeSelector,
@@ -114,6 +115,8 @@ pub struct FleetEntry {
     pub enrollment: Enrollment,
     /// What the operator stores about the effective configurations of the fleet's agents.
     pub effective_config: EffectiveConfigDetail,
+    /// The custom capabilities and their sinks.
+    pub custom_capabilities: Vec<CustomCapability>,
     /// The revisions that the fleet offers.
     pub offering: Offering,
     /// The hash and the creation time of each stored revision.
@@ -226,6 +229,7 @@ impl FleetEntry {
             selector: fleet.spec.selector.clone(),
             enrollment: fleet.spec.enrollment.clone(),
             effective_config: fleet.spec.effective_config,
+            custom_capabilities: fleet.spec.custom_capabilities.clone(),
             offering,
             history: records.map(|record| (record.hash.clone(), record.created_at.0)).collect(),
             credentials: None,

@@ -76,25 +76,30 @@ pub struct AdminPages {
 pub async fn start(address: SocketAddr, pages: AdminPages) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let local = listener.local_addr()?;
-    tokio::spawn(accept(listener, Arc::new(pages)));
+    let pages = Arc::new(pages);
+    tokio::spawn(accept(listener, CONNECTIONS, move |stream| serve(stream, Arc::clone(&pages))));
     Ok(local)
 }
 
-async fn accept(listener: TcpListener, pages: Arc<AdminPages>) {
+/// Serves at most `limit` connections. Each further one closes the oldest.
+pub async fn accept<F>(listener: TcpListener, limit: usize, serve: impl Fn(TcpStream) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
     let mut open: VecDeque<AbortHandle> = VecDeque::new();
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
                 open.retain(|connection| !connection.is_finished());
-                if open.len() >= CONNECTIONS
+                if open.len() >= limit
                     && let Some(oldest) = open.pop_front()
                 {
                     oldest.abort();
                 }
-                open.push_back(tokio::spawn(serve(stream, Arc::clone(&pages))).abort_handle());
+                open.push_back(tokio::spawn(serve(stream)).abort_handle());
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection to the admin port");
+                tracing::warn!(%error, port = listener.local_addr().ok().map(|it| it.port()), "cannot accept a connection");
                 sleep(ACCEPT_RETRY_DELAY).await;
             }
         }

@@ -11,6 +11,7 @@ const RESERVED: &[&str] = &[
     "admin-listen",
     "anonymous-namespaces",
     "listen",
+    "messages-listen",
     "namespace",
     "namespaces",
     "replica-name",

@@ -14,6 +14,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("effective_configs", &["api", "kubernetes", "revisions", "fleets"]),
     ("certificates", &["log_limiter", "api", "kubernetes"]),
     ("authentication", &["log_limiter", "api", "kubernetes", "fleets", "certificates"]),
+    ("custom_messages", &["log_limiter", "api", "kubernetes", "fleets", "agent_status", "authentication"]),
     (
         "controllers",
         &[

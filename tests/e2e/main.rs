@@ -12,6 +12,7 @@ mod collectors;
 mod commands;
 mod credential_canaries;
 mod crowds;
+mod custom_messages;
 mod effective_configs;
 mod enrollment;
 mod fleet_changes;

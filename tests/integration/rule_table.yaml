@@ -13,6 +13,26 @@
   cases:
   - case: the base
     change: {}
+  - case: custom capabilities
+    change:
+      spec:
+        customCapabilities:
+        - {capability: com.example.pause}
+        - capability: com.example.pause/v2
+          sink: {url: "https://a.b.svc", headers: [{name: Authorization, valueFrom: {secretKeyRef: {name: a, key: b}}}]}
+  - case: a custom capability without a domain
+    change: {spec: {customCapabilities: [{capability: nodots}]}}
+    rule: "capability: must be a reverse domain name such as com.example.pause or com.example.pause/v2"
+  - case: a sink with a user
+    change: {spec: {customCapabilities: [{capability: a.b, sink: {url: "http://a.b.svc@example.com"}}]}}
+    rule: "url: must be an http or https URL such as http://discovery.telemetry.svc/events, without user or fragment"
+  - case: a secret for a sink without TLS
+    change:
+      spec:
+        customCapabilities:
+        - capability: a.b
+          sink: {url: "http://a.b.svc", headers: [{name: Authorization, valueFrom: {secretKeyRef: {name: a, key: b}}}]}
+    rule: "sink: caFrom and headers from Secrets require an https URL"
   - case: everything that a fleet can say
     change:
       spec:

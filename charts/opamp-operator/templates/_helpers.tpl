@@ -34,10 +34,14 @@ kustomize.toolkit.fluxcd.io/prune: disabled
 {{- end }}
 {{- end }}
 
-{{/* The DNS names of the Service, separated by commas. */}}
+{{/* The DNS names of the Services, separated by commas. */}}
 {{- define "opamp-operator.serviceNames" -}}
 {{- $name := printf "%s.%s" .Values.fullnameOverride .Release.Namespace -}}
 {{ $name }},{{ $name }}.svc,{{ $name }}.svc.cluster.local
+{{- if .Values.customMessages.enabled }}
+{{- $name = printf "%s-messages.%s" .Values.fullnameOverride .Release.Namespace -}}
+,{{ $name }},{{ $name }}.svc,{{ $name }}.svc.cluster.local
+{{- end }}
 {{- end }}
 
 {{/* server.names as YAML, split into dnsNames and ipAddresses. */}}

@@ -43,6 +43,9 @@ spec:
         {{- else }}
         - "--server-names={{ prepend .Values.server.names (include "opamp-operator.serviceNames" .) | join "," }}"
         {{- end }}
+        {{- if .Values.customMessages.enabled }}
+        - --messages-listen=0.0.0.0:4321
+        {{- end }}
         {{- range $flag, $value := .Values.config }}
         {{- if kindIs "bool" $value }}
         {{- if $value }}
@@ -60,12 +63,19 @@ spec:
           valueFrom: {fieldRef: {fieldPath: metadata.name}}
         - name: POD_NAMESPACE
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+        {{- if .Values.customMessages.enabled }}
+        - name: POD_IP
+          valueFrom: {fieldRef: {fieldPath: status.podIP}}
+        {{- end }}
         {{- with .Values.extraEnv }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
         ports:
         - {name: opamp, containerPort: 4320}
         - {name: admin, containerPort: 8080}
+        {{- if .Values.customMessages.enabled }}
+        - {name: messages, containerPort: 4321}
+        {{- end }}
         livenessProbe:
           httpGet: {path: /healthz, port: admin}
           timeoutSeconds: 5

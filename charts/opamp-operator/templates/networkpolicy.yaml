@@ -13,4 +13,13 @@ spec:
   - ports: [{port: admin}]
     from: {{- toYaml . | nindent 4 }}
   {{- end }}
+  {{- if .Values.customMessages.enabled }}
+  - ports: [{port: messages}]
+    from:
+    - podSelector:
+        matchLabels: {{- include "opamp-operator.selectorLabels" . | nindent 10 }}
+    {{- with .Values.networkPolicy.messagesFrom }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  {{- end }}
 {{- end }}

@@ -32,6 +32,7 @@ pub(super) fn fleet(namespace: &str, name: &str) -> FleetEntry {
         selector: AttributeSelector::default(),
         enrollment: Enrollment { methods: Some(vec![EnrollmentMethod::Anonymous]), ..Enrollment::default() },
         effective_config: EffectiveConfigDetail::Hash,
+        custom_capabilities: Vec::new(),
         offering: Offering::NoRevision,
         history: Vec::new(),
         credentials: None,

@@ -11,6 +11,7 @@ mod components;
 mod concurrency;
 mod convergence;
 mod credentials;
+mod custom_messages;
 mod destinations;
 mod duplicates;
 mod effective_config;

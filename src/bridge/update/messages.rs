@@ -48,6 +48,7 @@ impl AgentUpdate<'_> {
         self.redact(&mut inbound.message);
         inbound.remote = Some(client.connection.remote);
         let has_components = inbound.message.available_components.is_some();
+        let custom_message = inbound.message.custom_message.clone();
         let processed = self.state.session.receive(inbound, client.channel(), self.now);
         if has_components {
             self.state.session.share_component_names(|names| self.inputs.component_names.lock().intern(names));
@@ -63,6 +64,9 @@ impl AgentUpdate<'_> {
             self.state.assignment.invalidate();
         }
         self.refresh();
+        if let Some(message) = custom_message.filter(|_| processed.is_new()) {
+            self.receive_custom_message(message);
+        }
         let takes_offer = processed.takes_offer();
         if let Some(request) = request.filter(|_| takes_offer) {
             self.receive_request(request);

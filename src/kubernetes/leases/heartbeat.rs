@@ -1,10 +1,10 @@
 //! The heartbeat of one replica: a Lease that it renews. The leader uses these Leases to find replicas that are gone.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use futures::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::{Api, Client};
+use kube::{Api, Client, ResourceExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -21,6 +21,8 @@ use crate::kubernetes::{WatchClient, watch_config};
 const ROLE_LABEL: &str = "opamp.dev/lease";
 /// The value of [`ROLE_LABEL`].
 const ROLE_REPLICA: &str = "replica";
+/// Annotation with the address at which the replica accepts custom messages.
+const MESSAGES_ADDRESS: &str = "opamp.dev/messages-address";
 
 /// This replica's own Lease.
 pub struct ReplicaLease {
@@ -34,9 +36,16 @@ impl ReplicaLease {
     #[must_use]
     pub fn new(client: Client, namespace: &str, me: HolderIdentity) -> Self {
         let api: Api<Lease> = Api::namespaced(client, namespace);
-        let name = format!("opamp-replica-{}", me.replica);
+        let name = lease_name(&me.replica);
         let labels = BTreeMap::from([(ROLE_LABEL.into(), ROLE_REPLICA.into())]);
         Self { lock: LeaseLock::new(api, name, me, labels), is_conflict_logged: false }
+    }
+
+    /// Publishes the address at which this replica accepts custom messages.
+    #[must_use]
+    pub fn with_messages_address(mut self, address: Option<SocketAddr>) -> Self {
+        self.lock.annotations.extend(address.map(|address| (MESSAGES_ADDRESS.into(), address.to_string())));
+        self
     }
 
     /// Renews the Lease until `shutdown`, then deletes it. Write all pending status before that.
@@ -63,6 +72,16 @@ impl ReplicaLease {
             Err(_) => Duration::from_secs(1),
         }
     }
+}
+
+fn lease_name(replica: &str) -> String {
+    format!("opamp-replica-{replica}")
+}
+
+/// Reads the address at which a replica accepts custom messages.
+pub async fn messages_address(leases: &Api<Lease>, replica: &str) -> kube::Result<Option<SocketAddr>> {
+    let lease = leases.get_opt(&lease_name(replica)).await?;
+    Ok(lease.and_then(|lease| lease.annotations().get(MESSAGES_ADDRESS)?.parse().ok()))
 }
 
 /// Records the heartbeats of all replicas until the future is dropped. `namespace` is the operator's namespace.

@@ -30,6 +30,8 @@ pub struct LeaseLock {
     me: HolderIdentity,
     /// The labels of the Lease, by which all Leases of one kind can be watched.
     labels: BTreeMap<String, String>,
+    /// The annotations that each write sets.
+    pub(super) annotations: BTreeMap<String, String>,
     history: LeaseHistory,
     /// The Lease as it was last read or written. `None`: it must be read again.
     known: Option<Lease>,
@@ -43,7 +45,17 @@ impl LeaseLock {
     /// Creates a lock for the Lease with this name. Nothing is written before [`Self::step`].
     #[must_use]
     pub fn new(api: Api<Lease>, name: String, me: HolderIdentity, labels: BTreeMap<String, String>) -> Self {
-        Self { api, name, me, labels, history: LeaseHistory::NeverHeld, known: None, observed: None, failures: 0 }
+        Self {
+            api,
+            name,
+            me,
+            labels,
+            annotations: BTreeMap::new(),
+            history: LeaseHistory::NeverHeld,
+            known: None,
+            observed: None,
+            failures: 0,
+        }
     }
 
     /// Renews the Lease, acquires it, or finds that another process holds it. Logs an outage once when it begins and
@@ -122,6 +134,7 @@ impl LeaseLock {
         let (now, me) = (MicroTime(Timestamp::now()), self.me.to_string());
         lease.metadata.name = Some(self.name.clone());
         lease.labels_mut().extend(self.labels.clone());
+        lease.annotations_mut().extend(self.annotations.clone());
         let spec = lease.spec.get_or_insert_default();
         if spec.holder_identity.as_ref() != Some(&me) {
             spec.acquire_time = Some(now.clone());

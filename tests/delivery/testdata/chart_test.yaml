@@ -72,6 +72,20 @@
   values: {networkPolicy: {enabled: true, metricsFrom: []}}
   expect:
     NetworkPolicy/opamp-system/opamp-operator spec.ingress: [{ports: [{port: opamp}]}]
+- it: opens the port for custom messages only to replicas and named clients in the cluster
+  values:
+    fullnameOverride: hub
+    customMessages: {enabled: true}
+    service: {type: LoadBalancer}
+    networkPolicy: {enabled: true, messagesFrom: [{ipBlock: {cidr: 10.0.0.0/8}}]}
+  expect:
+    Service/opamp-system/hub-messages spec.type: null
+    Service/opamp-system/hub-messages spec.ports.0.targetPort: messages
+    ClusterRole//hub-message-sender rules.0.resources: [agents/custommessages]
+    NetworkPolicy/opamp-system/hub spec.ingress.2.from.1: {ipBlock: {cidr: 10.0.0.0/8}}
+    Deployment/opamp-system/hub spec.template.spec.containers.0.args.2: --server-names=hub.opamp-system,hub.opamp-system.svc,hub.opamp-system.svc.cluster.local,hub-messages.opamp-system,hub-messages.opamp-system.svc,hub-messages.opamp-system.svc.cluster.local
+    Deployment/opamp-system/hub spec.template.spec.containers.0.args.3: --messages-listen=0.0.0.0:4321
+    Deployment/opamp-system/hub spec.template.spec.containers.0.env.2.name: POD_IP
 - it: probes the configured endpoint from a pod that the Service does not select
   values: {config: {plaintext: true, path: /opamp}, service: {port: 80}}
   expect:

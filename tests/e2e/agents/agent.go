@@ -137,6 +137,9 @@ func (a *agent) startClient(ctx context.Context, c client.OpAMPClient, status *p
 	if err := c.SetAgentDescription(a.description(nil)); err != nil {
 		return err
 	}
+	if err := a.announceCustomCapabilities(c); err != nil {
+		return err
+	}
 	if err := c.SetHealth(a.health(true, "")); err != nil {
 		return err
 	}
@@ -322,6 +325,7 @@ func (a *agent) refused(err *protobufs.ServerErrorResponse) {
 }
 
 func (a *agent) received(ctx context.Context, message *types.MessageData) {
+	a.receivedCustom(message.CustomMessage)
 	if identity := message.AgentIdentification; identity != nil && len(identity.NewInstanceUid) == 16 {
 		uid := types.InstanceUid(identity.NewInstanceUid)
 		a.mutex.Lock()

@@ -72,6 +72,7 @@ type options struct {
 	first          int
 	seed           string
 	startRate      int
+	custom         string
 	heartbeat      time.Duration
 	identifying    attributes
 	nonIdentifying attributes
@@ -125,6 +126,7 @@ func parse(arguments []string) (options, error) {
 	set.IntVar(&o.first, "first", 0, "number of the first agent")
 	set.StringVar(&o.seed, "seed", "agents", "instance uids are made from this and the agent's number")
 	set.IntVar(&o.startRate, "start-rate", 0, "agents started a second; 0: all at once")
+	set.StringVar(&o.custom, "custom", "", "custom capabilities, separated by commas")
 	set.DurationVar(&o.heartbeat, "heartbeat", 30*time.Second, "heartbeat interval, over HTTP the poll interval")
 	set.Var(&o.identifying, "identifying", "identifying attribute key=value; may be repeated (default service.name=otelcol and the uid as service.instance.id)")
 	set.Var(&o.nonIdentifying, "non-identifying", "non-identifying attribute key=value; may be repeated")

@@ -45,7 +45,8 @@ impl ListenerTls {
 
     /// Returns the configuration for one handshake, with the address of its client. It consists of shared parts, so
     /// it costs little compared with the handshake.
-    pub(super) fn config(&self, remote: SocketAddr) -> Arc<ServerConfig> {
+    #[must_use]
+    pub fn config(&self, remote: SocketAddr) -> Arc<ServerConfig> {
         let builder = match &self.clients {
             Some(clients) => self.builder.clone().with_client_cert_verifier(Arc::new(Verifier {
                 certificates: Arc::clone(clients),

@@ -96,6 +96,12 @@ impl ServerCertificate {
         current.authorities.clone()
     }
 
+    /// Returns whether the server presents this certificate.
+    #[must_use]
+    pub fn is_current(&self, certificate: &CertificateDer<'_>) -> bool {
+        self.current.load().as_ref().is_some_and(|current| current.key.cert.first() == Some(certificate))
+    }
+
     /// Returns when the current certificate expires, or `None` if there is no certificate.
     #[must_use]
     pub fn not_after(&self) -> Option<Timestamp> {

@@ -59,9 +59,10 @@ impl Session {
                 None if self.last_reply.is_exclusive => server_capabilities(offer.certificate_requests),
                 None => 0,
             };
-            let fields = ServerMessageFields { offers, flags, capabilities, new_uid: None };
+            let fields = ServerMessageFields { offers, flags, capabilities, ..ServerMessageFields::default() };
             effects.send.push((channel, fields.encode(self.uid)));
         }
+        self.push_custom(channel, &mut effects);
         effects.send.extend(self.take_restart(0).map(|command| (channel, command)));
         effects
     }
@@ -98,11 +99,13 @@ impl Session {
         let flags = previous.flags | self.due_report_flags(now);
         let has_offer = PerKind::from_fn(|kind| offers[kind].is_some());
         self.last_reply = LastReply { flags, capabilities, has_offer, is_repeated, is_exclusive: false };
-        let is_idle = flags == 0 && !has_offer.0.contains(&true);
+        let fields = ServerMessageFields { offers, flags, capabilities, ..ServerMessageFields::default() };
+        let fields = self.with_custom(fields, trigger);
+        let is_idle = flags == 0 && !has_offer.0.contains(&true) && !self.has_custom_content(&fields);
         if is_idle && let Some(command) = self.take_restart(capabilities) {
             return command;
         }
-        ServerMessageFields { offers, flags, capabilities, new_uid: None }.encode(self.uid)
+        fields.encode(self.uid)
     }
 
     /// Queues a message for [`Self::push`] or the next reply, unless the same message already waits.

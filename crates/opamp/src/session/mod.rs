@@ -9,7 +9,7 @@
 //! * the **duplicate candidates**: other senders with the same instance UID. A candidate is pending until the session
 //!   knows whether the older connection is alive. A candidate that is another agent gets a new instance UID.
 //! * the **offers** of this session, so that the server repeats them neither too often nor too rarely.
-//! * the queue of **one-time messages**.
+//! * the queues of **one-time messages** and **custom messages**.
 //!
 //! [`Session::receive`] processes a message, and [`Session::answer`] creates the reply. Between the two calls, the
 //! caller looks up the offer, which may depend on the message. [`Session::push`], [`Session::expire`],
@@ -21,10 +21,11 @@
 //! [`Session::answer_certificate_request`] before the reply, and again if it refuses the request later.
 //!
 //! A session must not depend on sockets, tasks, Kubernetes, fleets, revisions or access control. Time and offer are
-//! arguments, and the caller has already authorized the sender. A session stores no protobuf messages.
+//! arguments, and the caller has already authorized the sender. A session stores no received messages.
 
 mod answer;
 mod commands;
+mod custom;
 mod duplicate_uid;
 mod effects;
 mod heartbeat;
@@ -43,6 +44,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 
 use self::{
+    custom::CustomOutbox,
     duplicate_uid::DuplicateCandidates,
     one_time::OneTimeQueue,
     reply::LastReply,
@@ -60,6 +62,7 @@ use crate::{
 };
 
 pub use self::{
+    custom::CustomMessageError,
     effects::{Changed, Effects, ProcessedMessage, ReidentificationReason, Reidentified},
     one_time::{CertificateAnswer, OneTimeMessage},
     presence::{Presence, SILENCE_LIMIT, SessionEnd},
@@ -80,6 +83,7 @@ pub struct Session {
     /// `None` for the kinds that the agent never got, to save memory.
     offers: PerKind<Option<Box<OfferHistory>>>,
     queue: Option<Box<OneTimeQueue>>,
+    custom: Option<Box<CustomOutbox>>,
     presence: Option<Presence>,
     duplicate_candidates: DuplicateCandidates,
     /// The capabilities that the server has sent on this connection: those with or without support for certificate
@@ -125,6 +129,7 @@ impl Session {
             components_request: None,
             offers: PerKind::default(),
             queue: None,
+            custom: None,
             presence: None,
             duplicate_candidates: DuplicateCandidates::default(),
             announced_requests: None,

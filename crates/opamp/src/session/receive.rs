@@ -204,6 +204,7 @@ impl Session {
     pub(super) fn mark_disconnected(&mut self, how: SessionEnd, now: Now, effects: &mut Effects) {
         let Some(presence) = self.presence.as_mut().filter(|presence| presence.end.is_none()) else { return };
         presence.end = Some((now.wall, how));
+        self.custom = None;
         effects.mark(Changed::Connection);
         if how != SessionEnd::Reidentified {
             self.duplicate_candidates.forget_polling();

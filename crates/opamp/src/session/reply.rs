@@ -8,8 +8,8 @@ use prost::Message;
 use crate::{
     InstanceUid,
     messages::{
-        AgentIdentification, RetryInfo, ServerCapabilities, ServerErrorResponse, ServerErrorResponseType,
-        ServerToAgent, ServerToAgentCommand, server_error_response::Details,
+        AgentIdentification, CustomCapabilities, CustomMessage, RetryInfo, ServerCapabilities, ServerErrorResponse,
+        ServerErrorResponseType, ServerToAgent, ServerToAgentCommand, server_error_response::Details,
     },
     offers::{CertificateRequests, OfferKind, PerKind},
     violation::Violation,
@@ -144,15 +144,19 @@ pub(super) struct ServerMessageFields {
     pub(super) flags: u64,
     pub(super) capabilities: u64,
     pub(super) new_uid: Option<InstanceUid>,
+    pub(super) custom_capabilities: Option<CustomCapabilities>,
+    pub(super) custom_message: Option<CustomMessage>,
 }
 
 impl ServerMessageFields {
     pub(super) fn encode(self, uid: InstanceUid) -> Outbound {
-        let Self { offers, flags, capabilities, new_uid } = self;
+        let Self { offers, flags, capabilities, new_uid, custom_capabilities, custom_message } = self;
         let message = ServerToAgent {
             instance_uid: Bytes::copy_from_slice(uid.as_bytes()),
             flags,
             capabilities,
+            custom_capabilities,
+            custom_message,
             agent_identification: new_uid
                 .map(|uid| AgentIdentification { new_instance_uid: Bytes::copy_from_slice(uid.as_bytes()) }),
             ..ServerToAgent::default()

@@ -163,6 +163,7 @@ fn fleet(certificate: RevisionCertificate) -> FleetEntry {
         enrollment: serde_json::from_value(json!({"certificates": {"duration": "10m", "renewBefore": "200s"}}))
             .unwrap(),
         effective_config: EffectiveConfigDetail::Hash,
+        custom_capabilities: Vec::new(),
         offering: Offering::Revisions(revisions),
         history: Vec::new(),
         credentials: None,

@@ -4,6 +4,7 @@ mod certificates;
 mod commands;
 mod connection_settings;
 mod convergence;
+mod custom;
 mod duplicates;
 mod hostile;
 mod offers;

@@ -1,0 +1,74 @@
+//! Which agents can send and receive custom messages.
+
+use std::sync::mpsc;
+
+use opamp::{
+    messages::{AgentToServer, CustomCapabilities, CustomMessage},
+    session::CustomMessageError,
+};
+
+use super::{
+    bench::{Agent, Replica, fleet},
+    credentials::manual,
+};
+use crate::{api::custom_capability::CustomCapability, fleets::FleetEntry};
+
+const PAUSE: &str = "io.opentelemetry.pause";
+
+fn pausing() -> FleetEntry {
+    let custom_capabilities = vec![CustomCapability { capability: PAUSE.into(), sink: None }];
+    FleetEntry { custom_capabilities, ..fleet("telemetry", "edge").giving("first") }
+}
+
+fn message() -> CustomMessage {
+    CustomMessage { capability: PAUSE.into(), ..CustomMessage::default() }
+}
+
+fn report(agent: &mut Agent) -> AgentToServer {
+    let custom_capabilities = Some(CustomCapabilities { capabilities: vec![PAUSE.into()] });
+    AgentToServer { custom_capabilities, custom_message: Some(message()), ..agent.report() }
+}
+
+/// Returns for each published message whether it has a fleet.
+fn subscribe(replica: &Replica) -> mpsc::Receiver<bool> {
+    let (sender, receiver) = mpsc::channel();
+    replica.bridge.subscribe_to_custom_messages(Box::new(move |fleet, _, _| sender.send(fleet.is_some()).unwrap()));
+    receiver
+}
+
+#[tokio::test(start_paused = true)]
+async fn retransmissions_and_duplicate_uids_publish_no_custom_message() {
+    // RTY-03, AMB-14
+    let replica = Replica::alone(vec![pausing()]);
+    let (published, socket, mut agent) = (subscribe(&replica), replica.open(), Agent::new());
+    let first = report(&mut agent);
+    assert_eq!(socket.send_one(&first).custom_capabilities, first.custom_capabilities);
+    socket.send_one(&first);
+    replica.open().send_one(&report(&mut agent));
+    assert_eq!(published.try_iter().collect::<Vec<_>>(), [true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn custom_message_reaches_only_an_agent_of_the_senders_namespace() {
+    let replica = Replica::alone(vec![pausing()]);
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    socket.send_one(&report(&mut agent));
+    let send = |namespace| replica.bridge.send_custom_message(namespace, agent.uid, message());
+    assert_eq!([send("shop"), send("telemetry")], [Err(CustomMessageError::AgentOffline), Ok(())]);
+    assert_eq!(socket.pushed().into_iter().map(|it| it.custom_message).collect::<Vec<_>>(), [Some(message())]);
+    replica.publish(vec![fleet("telemetry", "edge").giving("first")]);
+    assert_eq!(send("telemetry"), Err(CustomMessageError::UnknownToServer));
+    assert_eq!(socket.pushed()[0].custom_capabilities, Some(CustomCapabilities::default()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_waits_for_approval_exchanges_no_custom_messages() {
+    let mut fleet = pausing();
+    fleet.enrollment.approval = manual().enrollment.approval;
+    let replica = Replica::alone(vec![fleet]);
+    let (published, mut agent) = (subscribe(&replica), Agent::new());
+    assert_eq!(replica.open().send_one(&report(&mut agent)).custom_capabilities, None);
+    assert_eq!(published.try_iter().collect::<Vec<_>>(), [false]);
+    let sent = replica.bridge.send_custom_message("telemetry", agent.uid, message());
+    assert_eq!(sent, Err(CustomMessageError::AgentOffline));
+}

@@ -1,0 +1,132 @@
+//! Handles `POST /v1/agents/{namespace}/{uid}/custom-messages`.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use opamp::{InstanceUid, messages::CustomMessage, session::CustomMessageError};
+use prometheus_client::metrics::{counter::Counter, family::Family};
+use tokio::time::timeout;
+
+use super::{
+    cloud_event::{self, ATTRIBUTE_LIMIT, DATA_LIMIT},
+    quota::LocalAgents,
+    replicas::{FORWARDED, ReplicaClient},
+};
+use crate::{
+    agent_status::agent_cache::AgentCache,
+    authentication::senders::{SenderAuthorizer, SenderError},
+};
+
+/// Timeout of a whole request: the reviews, the body, and the answer of another replica.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Why the operator does not accept a message.
+#[derive(Debug, thiserror::Error)]
+enum SubmissionError {
+    #[error("use POST /v1/agents/NAMESPACE/UID/custom-messages")]
+    Route,
+    #[error(transparent)]
+    Sender(#[from] SenderError),
+    #[error(
+        "set the headers Ce-Subject to the capability and Ce-Type to the type, each of at most {ATTRIBUTE_LIMIT} bytes"
+    )]
+    Attributes,
+    #[error("the body is incomplete or has more than {DATA_LIMIT} bytes")]
+    Body,
+    #[error(transparent)]
+    Agent(#[from] CustomMessageError),
+    #[error("cannot reach the replica of the agent: {0:#}")]
+    Replica(anyhow::Error),
+    #[error("the request timed out")]
+    Timeout,
+}
+
+impl SubmissionError {
+    /// Returns the status and the reason, which is also the metric label.
+    fn status(&self) -> (StatusCode, &'static str) {
+        match self {
+            Self::Route => (StatusCode::NOT_FOUND, "NotFound"),
+            Self::Sender(SenderError::Unauthorized) => (StatusCode::UNAUTHORIZED, "Unauthorized"),
+            Self::Sender(SenderError::Forbidden(_)) => (StatusCode::FORBIDDEN, "Forbidden"),
+            Self::Sender(SenderError::TooManyRequests) => (StatusCode::TOO_MANY_REQUESTS, "TooManyRequests"),
+            Self::Attributes => (StatusCode::BAD_REQUEST, "BadRequest"),
+            Self::Body => (StatusCode::PAYLOAD_TOO_LARGE, "TooLarge"),
+            Self::Agent(CustomMessageError::AgentOffline) => (StatusCode::CONFLICT, "AgentOffline"),
+            Self::Agent(CustomMessageError::UnknownToServer | CustomMessageError::UnknownToAgent) => {
+                (StatusCode::UNPROCESSABLE_ENTITY, "UnknownCapability")
+            }
+            Self::Agent(CustomMessageError::QueueFull) => (StatusCode::TOO_MANY_REQUESTS, "QueueFull"),
+            Self::Sender(SenderError::Unavailable(_)) | Self::Replica(_) | Self::Timeout => {
+                (StatusCode::SERVICE_UNAVAILABLE, "Unavailable")
+            }
+        }
+    }
+}
+
+/// Accepts messages for the agents of all replicas.
+pub struct MessageEndpoint {
+    pub authorizer: SenderAuthorizer,
+    pub objects: AgentCache,
+    pub agents: Arc<LocalAgents>,
+    /// The name of this replica.
+    pub replica: String,
+    pub replicas: ReplicaClient,
+    pub outcomes: Family<[(&'static str, &'static str); 1], Counter>,
+}
+
+impl MessageEndpoint {
+    pub async fn answer(&self, request: Request<Incoming>, remote: SocketAddr) -> Response<Full<Bytes>> {
+        let result = timeout(TIMEOUT, self.submit(request, remote)).await.unwrap_or(Err(SubmissionError::Timeout));
+        result.unwrap_or_else(|error| self.respond(error.status(), &error.to_string()))
+    }
+
+    async fn submit(
+        &self,
+        request: Request<Incoming>,
+        remote: SocketAddr,
+    ) -> Result<Response<Full<Bytes>>, SubmissionError> {
+        let (head, body) = request.into_parts();
+        let agent = parse_path(head.uri.path()).filter(|_| head.method == Method::POST);
+        let (namespace, uid) = agent.ok_or(SubmissionError::Route)?;
+        let user = self.authorizer.authorize(&head.headers, remote, namespace, uid).await?;
+        let attribute = |name| cloud_event::attribute(&head.headers, name).ok_or(SubmissionError::Attributes);
+        let (capability, r#type) = (attribute(cloud_event::SUBJECT)?, attribute(cloud_event::TYPE)?);
+        let data = cloud_event::read_data(body).await.ok_or(SubmissionError::Body)?;
+        if let Some(replica) = self.other_replica(namespace, uid).filter(|_| !head.headers.contains_key(FORWARDED)) {
+            return self.replicas.forward(&replica, &head, data).await.map_err(SubmissionError::Replica);
+        }
+        self.agents.send(namespace, uid, CustomMessage { capability: capability.clone(), r#type, data })?;
+        tracing::info!(user, namespace, %uid, capability, "accepted a custom message");
+        Ok(self.respond((StatusCode::ACCEPTED, "Accepted"), "the message is queued for the agent"))
+    }
+
+    /// Returns the replica that the agent is connected to, unless it is this one.
+    fn other_replica(&self, namespace: &str, uid: InstanceUid) -> Option<String> {
+        let objects = self.objects.get(&uid);
+        let object = objects.iter().find(|object| *object.namespace == *namespace && object.is_connected())?;
+        Some(object.connection.as_ref()?.replica.to_string()).filter(|replica| *replica != self.replica)
+    }
+
+    fn respond(&self, (status, reason): (StatusCode, &'static str), message: &str) -> Response<Full<Bytes>> {
+        self.outcomes.get_or_create(&[("outcome", reason)]).inc();
+        let body = serde_json::json!({"reason": reason, "message": message});
+        let mut response = Response::new(Full::from(format!("{body}\n")));
+        *response.status_mut() = status;
+        let mut set = |name, value| _ = response.headers_mut().insert(name, HeaderValue::from_static(value));
+        set(header::CONTENT_TYPE, "application/json");
+        match status {
+            StatusCode::UNAUTHORIZED => set(header::WWW_AUTHENTICATE, "Bearer"),
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => set(header::RETRY_AFTER, "5"),
+            _ => {}
+        }
+        response
+    }
+}
+
+fn parse_path(path: &str) -> Option<(&str, InstanceUid)> {
+    let (namespace, uid) = path.strip_prefix("/v1/agents/")?.strip_suffix("/custom-messages")?.split_once('/')?;
+    (1..=63).contains(&namespace.len()).then_some((namespace, InstanceUid::from_name(uid)?))
+}

@@ -1,0 +1,96 @@
+//! Connects custom messages to the bridge, and serves the port for clients that send them.
+
+use std::{convert::Infallible, env, net::SocketAddr, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use hyper::{server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use kube::Api;
+use opamp_server::{ListenerTls, ServerCertificate};
+use prometheus_client::{metrics::family::Family, registry::Registry};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    time::timeout,
+};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either;
+
+use super::{ServingParts, admin, settings::OperatorSettings};
+use crate::{
+    authentication::senders::SenderAuthorizer,
+    custom_messages::{
+        endpoint::MessageEndpoint,
+        quota::LocalAgents,
+        replicas::ReplicaClient,
+        sinks::{SinkDependencies, Sinks},
+    },
+    kubernetes::events::Publisher,
+};
+
+/// Maximum number of open connections. Each may hold a body of 1 MiB after its client is authorized.
+const CONNECTIONS: usize = 128;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for an idle connection. Most clients close theirs after 90 s, so they never use one that is closing.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum size of the head of a request in bytes.
+const HEAD_LIMIT: usize = 32 << 10;
+
+/// Starts both directions. They run until the process ends. Returns the address at which other replicas reach the port.
+pub(super) async fn start(
+    settings: &OperatorSettings,
+    serving: &ServingParts,
+    certificate: &Arc<ServerCertificate>,
+    registry: &mut Registry,
+) -> anyhow::Result<Option<SocketAddr>> {
+    let bridge = Arc::clone(&serving.bridge);
+    let agents = LocalAgents::new(Box::new(move |namespace, uid, it| bridge.send_custom_message(namespace, uid, it)));
+    let (client, replica) = (&settings.client, &settings.holder.replica);
+    let parts = SinkDependencies {
+        client: client.clone(),
+        publisher: Publisher::new(client.clone(), replica),
+        fleets: Arc::clone(&serving.fleet_cache),
+        hosts: settings.arguments.sink_hosts.clone(),
+        agents: Arc::clone(&agents),
+    };
+    let sinks = Sinks::new(parts, registry);
+    serving.bridge.subscribe_to_custom_messages(Box::new(move |fleet, uid, it| sinks.publish(fleet, uid, it)));
+
+    let Some(address) = settings.arguments.messages_listen else { return Ok(None) };
+    let certificate = settings.tls_secret().map(|_| Arc::clone(certificate));
+    let endpoint = Arc::new(MessageEndpoint {
+        authorizer: SenderAuthorizer::new(client.clone(), &serving.authenticator),
+        objects: serving.agents.clone(),
+        agents,
+        replica: replica.clone(),
+        replicas: ReplicaClient::new(Api::namespaced(client.clone(), &settings.namespace), certificate.clone())?,
+        outcomes: Family::default(),
+    });
+    registry.register("message_requests", "Requests to send a custom message, by outcome", endpoint.outcomes.clone());
+    let tls = certificate.map(|certificate| ListenerTls::new(certificate, None)).transpose()?;
+    let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+    let mut address = listener.local_addr()?;
+    if address.ip().is_unspecified() {
+        let own = env::var("POD_IP").ok().and_then(|own| own.parse().ok());
+        address.set_ip(own.context("set POD_IP or --messages-listen to an address that other replicas can reach")?);
+    }
+    tokio::spawn(admin::accept(listener, CONNECTIONS, move |stream| serve(stream, tls.clone(), Arc::clone(&endpoint))));
+    Ok(Some(address))
+}
+
+async fn serve(stream: TcpStream, tls: Option<ListenerTls>, endpoint: Arc<MessageEndpoint>) {
+    let connection = async {
+        let remote = stream.peer_addr()?;
+        stream.set_nodelay(true)?;
+        let stream = match tls.map(|tls| TlsAcceptor::from(tls.config(remote))) {
+            Some(tls) => Either::Left(timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??),
+            None => Either::Right(stream),
+        };
+        let service = service_fn(|request| async { Ok::<_, Infallible>(endpoint.answer(request, remote).await) });
+        let mut http = http1::Builder::new();
+        http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_LIMIT);
+        http.serve_connection(TokioIo::new(stream), service).await.map_err(anyhow::Error::new)
+    };
+    if let Err(error) = connection.await {
+        tracing::debug!(%error, "a connection to the port for custom messages failed");
+    }
+}
