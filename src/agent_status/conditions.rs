@@ -115,12 +115,13 @@ fn healthy(record: &AgentRecord, previous: &[Condition]) -> (AgentReason, String
     match &record.health {
         Some(health) if health.healthy => (AgentReason::ReportedHealthy, String::new()),
         Some(health) => {
-            let reported = [&health.last_error, &health.status].into_iter().find(|text| !text.is_empty());
+            let reported = [&*health.last_error, &*health.status].into_iter().find(|text| !text.is_empty());
             let component = || {
                 let component = health.unhealthy_components.first()?;
                 Some(format!("{}: {}", component.path, component.last_error))
             };
-            let message = reported.cloned().or_else(component).unwrap_or_else(|| "the agent reported no cause".into());
+            let message =
+                reported.map(String::from).or_else(component).unwrap_or_else(|| "the agent reported no cause".into());
             (AgentReason::ReportedUnhealthy, message)
         }
         None if record.capabilities.has(Capability::ReportsHealth) => known_reason(previous, ConditionType::Healthy)
@@ -159,12 +160,15 @@ fn config_applied(view: &AgentView, record: &AgentRecord) -> (AgentReason, Strin
 pub(crate) fn offer_result(record: &AgentRecord, offered: &[u8]) -> (AgentReason, String) {
     let report = record.offers[OfferKind::RemoteConfig].report.as_deref().filter(|report| report.hash == offered);
     let failed = record.offers[OfferKind::RemoteConfig].failed.as_deref().filter(|failed| failed.hash == offered);
+    let withheld = record.collectors.as_ref().and_then(|it| it.withheld.as_ref());
+    let withheld = withheld.filter(|(hash, _)| hash.as_bytes() == offered).map(|(_, reason)| reason);
+    let failed = withheld.or_else(|| Some(&failed?.error));
     match report.map(|report| (report.state, &report.error)) {
         Some((OfferState::Applied, _)) => (AgentReason::Applied, String::new()),
         Some((OfferState::Failed, error)) => (AgentReason::ConfigFailed, error_or_default(error)),
         Some((OfferState::Applying, _)) => (AgentReason::Applying, "the agent is applying the configuration".into()),
         Some((OfferState::Unset | OfferState::Unknown(_), _)) | None => match failed {
-            Some(failed) => (AgentReason::ConfigFailed, error_or_default(&failed.error)),
+            Some(error) => (AgentReason::ConfigFailed, error_or_default(error)),
             None if record.capabilities.has(Capability::ReportsRemoteConfig) => {
                 (AgentReason::Pending, "the agent has not reported on the configuration yet".into())
             }

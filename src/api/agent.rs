@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use super::agent_connection::{AgentTransport, ConnectionStatus};
+pub use super::agent_health::{CollectorStatus, HealthStatus, UnhealthyComponentStatus};
 use super::{
     agent_fleet::unobserved_generation,
     agent_package::ReportedPackage,
@@ -246,53 +247,6 @@ pub struct AttributesStatus {
     pub non_identifying: BTreeMap<String, String>,
 }
 
-/// The health that an agent reports.
-#[derive(Clone, Debug, Default, Deserialize, Eq, KubeSchema, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct HealthStatus {
-    /// Whether the agent reports that it is healthy. The condition `Healthy`
-    /// has the same value.
-    pub healthy: bool,
-    /// The status text that the agent reports.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(length(max = 4096))]
-    pub status: String,
-    /// When the agent started. Absent if the agent does not report it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub started_at: Option<Time>,
-    /// The shortened error that the agent reports if it is unhealthy. The
-    /// condition `Healthy` contains up to 1,000 bytes of it.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(length(max = 4096))]
-    pub last_error: String,
-    /// The unhealthy components, at most 10.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 10))]
-    #[x_kube(merge_strategy = ListMerge::Atomic)]
-    pub unhealthy_components: Vec<UnhealthyComponentStatus>,
-    /// The number of unhealthy components that are not in the list.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 0))]
-    pub unhealthy_left_out: Option<i64>,
-}
-
-/// An unhealthy component.
-#[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct UnhealthyComponentStatus {
-    /// The path of the component, such as `pipeline:traces/exporter:otlp`.
-    #[schemars(length(max = 4096))]
-    pub path: String,
-    /// The status text that the agent reports for the component.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(length(max = 4096))]
-    pub status: String,
-    /// The error that the agent reports for the component.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(length(max = 4096))]
-    pub last_error: String,
-}
-
 /// The configuration that an agent was offered, and its result.
 #[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -395,7 +349,7 @@ pub struct CertificateStatus {
 }
 
 /// The configuration that an agent reports as running.
-#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[derive(Clone, Debug, Deserialize, Eq, KubeSchema, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EffectiveConfigStatus {
     /// The SHA-256 of the files, 64 hex digits.
@@ -404,6 +358,11 @@ pub struct EffectiveConfigStatus {
     /// The total size of the files in bytes.
     #[schemars(range(min = 0))]
     pub size: i64,
+    /// The roles of the first 8 files that have one, by file name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[x_kube(merge_strategy = MapMerge::Atomic)]
+    #[schemars(extend("maxProperties" = 8, "additionalProperties" = {"type": "string", "maxLength": 1024}))]
+    pub roles: BTreeMap<String, String>,
     /// The Secret that contains the redacted text, if the fleet requests it.
     /// Agents with the same configuration share a Secret. Absent until the
     /// Secret is written.

@@ -6,6 +6,7 @@
 pub mod agent;
 mod agent_connection;
 pub mod agent_fleet;
+mod agent_health;
 pub mod agent_package;
 pub mod command;
 pub mod condition;

@@ -139,6 +139,12 @@ pub struct ConfigFile {
     #[x_kube(validation = Rule::new("self.matches('^[A-Za-z0-9!#$&^_.+-]+/[A-Za-z0-9!#$&^_.+-]+( *; *[A-Za-z0-9!#$&^_.+-]+=[^;]+)*$')")
         .message("contentType: must be a MIME type such as text/yaml or text/yaml; charset=utf-8"))]
     pub content_type: Option<String>,
+    /// The purpose of the file, of at most 64 characters. Each type of agent
+    /// defines its roles. Agents that predate OpAMP 0.19 ignore it.
+    /// Default: agents get none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 64))]
+    pub role: Option<String>,
     /// The inline content, at most 900000 bytes in all files.
     /// Exactly one of `body` and `bodyFrom` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]

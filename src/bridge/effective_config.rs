@@ -202,7 +202,7 @@ mod tests {
     }
 
     fn reported(hash: u8) -> EffectiveConfigSummary {
-        EffectiveConfigSummary { hash: [hash; 32], size: 5 }
+        EffectiveConfigSummary { hash: [hash; 32], size: 5, roles: None }
     }
 
     const SECRET: &str = "opamp-effective-1";

@@ -367,7 +367,13 @@ mod tests {
     }
 
     fn of_one_file(body: &str, template: TemplateMode, origin: ContentOrigin) -> Revision {
-        let file = RevisionFile { name: "a".into(), content_type: String::new(), origin, body: body.to_owned().into() };
+        let file = RevisionFile {
+            name: "a".into(),
+            content_type: String::new(),
+            role: String::new(),
+            origin,
+            body: body.to_owned().into(),
+        };
         Revision {
             entries: vec![RevisionEntry {
                 name: "base".into(),

@@ -423,6 +423,7 @@ mod tests {
             let file = RevisionFile {
                 name: "token".into(),
                 content_type: String::new(),
+                role: String::new(),
                 origin: ContentOrigin::Secret,
                 body: secret.into(),
             };

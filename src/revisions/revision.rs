@@ -118,6 +118,9 @@ pub struct RevisionFile {
     pub name: String,
     /// The MIME type that is sent to the agent. Empty if none is set.
     pub content_type: String,
+    /// The role that is sent to the agent. Omitted if empty, so that revisions without roles keep their hashes.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub role: String,
     /// The source of the body.
     pub origin: ContentOrigin,
     /// The content of the file, or its template.
@@ -241,6 +244,7 @@ mod tests {
         RevisionFile {
             name: name.into(),
             content_type: "text/yaml".into(),
+            role: String::new(),
             origin: ContentOrigin::Secret,
             body: Bytes::from_static(body),
         }

@@ -188,6 +188,7 @@ mod tests {
         let file = RevisionFile {
             name: "collector.yaml".into(),
             content_type: String::new(),
+            role: String::new(),
             origin: ContentOrigin::Inline,
             body: body.into(),
         };

@@ -343,8 +343,13 @@ mod tests {
     use crate::revisions::revision::{RevisionEntry, RevisionFile, RevisionValue};
 
     fn redactor(origin: ContentOrigin, body: &[u8]) -> SecretRedactor {
-        let file =
-            RevisionFile { name: "a".into(), content_type: String::new(), origin, body: Bytes::copy_from_slice(body) };
+        let file = RevisionFile {
+            name: "a".into(),
+            content_type: String::new(),
+            role: String::new(),
+            origin,
+            body: Bytes::copy_from_slice(body),
+        };
         let entry = RevisionEntry { files: vec![file], ..RevisionEntry::default() };
         SecretRedactor::of(&Revision { entries: vec![entry], ..Revision::default() })
     }

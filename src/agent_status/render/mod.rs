@@ -7,12 +7,14 @@
 mod connection_status;
 mod revision;
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use opamp::{
     messages::AgentCapabilities as Capability,
     offers::{FailedOffer, OfferKind, OfferReport, OfferState},
-    reports::{AgentRecord, Attributes, Health},
+    reports::{AgentRecord, AttributeMap, Attributes, Health},
     text::shorten,
 };
 
@@ -27,8 +29,9 @@ use crate::{
     agent_status::encoding,
     api::{
         agent::{
-            AgentRemoteConfig, AgentStatus, AttributesStatus, AvailableComponentsStatus, ConnectionStatus,
-            EffectiveConfigStatus, FailedConfigStatus, HealthStatus, Reoffer, SecretName, UnhealthyComponentStatus,
+            AgentRemoteConfig, AgentStatus, AttributesStatus, AvailableComponentsStatus, CollectorStatus,
+            ConnectionStatus, EffectiveConfigStatus, FailedConfigStatus, HealthStatus, Reoffer, SecretName,
+            UnhealthyComponentStatus,
         },
         condition::{ConditionStatus, ConditionType, merge},
     },
@@ -75,7 +78,7 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
         revision: revision::revision(view, previous, context.now),
         attributes: record.description.as_ref().map(attributes).or_else(|| previous.attributes.clone()),
         capabilities: record.capabilities.names(),
-        health: (record.health.as_ref().map(health))
+        health: (record.health.as_ref().map(|reported| health(reported, &record)))
             .or_else(|| previous.health.clone().filter(|_| reports(Capability::ReportsHealth))),
         remote_config: remote_config(view, &record, previous),
         effective_config: effective_config(view, &record, previous),
@@ -117,13 +120,16 @@ pub(super) fn attributes(Attributes { identifying, non_identifying }: &Attribute
     AttributesStatus { identifying: identifying.to_map(), non_identifying: non_identifying.to_map() }
 }
 
-fn health(health: &Health) -> HealthStatus {
-    let left_out = health.unhealthy_components.len().saturating_sub(COMPONENTS_LIMIT) + health.unhealthy_left_out;
+fn health(health: &Health, record: &AgentRecord) -> HealthStatus {
+    let left_out =
+        health.unhealthy_components.len().saturating_sub(COMPONENTS_LIMIT) + health.unhealthy_left_out as usize;
+    let collectors = record.collectors.iter().flat_map(|collectors| &collectors.health).cloned();
     HealthStatus {
         healthy: health.healthy,
         status: shorten(&health.status, WORD_LIMIT),
         started_at: health.started_at.map(Time),
         last_error: shorten(&health.last_error, SHORT_ERROR_LIMIT),
+        attributes: short_values(health.attributes.as_ref()),
         unhealthy_components: health
             .unhealthy_components
             .iter()
@@ -132,10 +138,18 @@ fn health(health: &Health) -> HealthStatus {
                 path: shorten(&component.path, WORD_LIMIT),
                 status: shorten(&component.status, WORD_LIMIT),
                 last_error: shorten(&component.last_error, SHORT_ERROR_LIMIT),
+                attributes: short_values(component.attributes.as_ref()),
             })
             .collect(),
         unhealthy_left_out: (left_out > 0).then(|| count(left_out)),
+        collectors: collectors
+            .map(|it| CollectorStatus { name: it.name, healthy: it.healthy, status: it.status })
+            .collect(),
     }
+}
+
+fn short_values(map: Option<&AttributeMap>) -> BTreeMap<String, String> {
+    map.into_iter().flat_map(AttributeMap::pairs).map(|(key, value)| (key.into(), shorten(value, WORD_LIMIT))).collect()
 }
 
 fn remote_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus) -> Option<AgentRemoteConfig> {
@@ -178,9 +192,13 @@ fn failed_offer(
 fn effective_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus) -> Option<EffectiveConfigStatus> {
     let kept =
         previous.effective_config.as_ref().filter(|_| record.capabilities.has(Capability::ReportsEffectiveConfig));
-    let reported = record.effective_config.as_ref().map(|config| (encoding::hex(&config.hash), count(config.size)));
-    let (hash, size) = reported.or_else(|| kept.map(|config| (config.hash.clone(), config.size)))?;
-    let mut status = EffectiveConfigStatus { hash, size, secret_ref: None, not_stored: None };
+    let reported = record
+        .effective_config
+        .as_ref()
+        .map(|config| (encoding::hex(&config.hash), count(config.size), short_values(config.roles.as_ref())));
+    let (hash, size, roles) =
+        reported.or_else(|| kept.map(|config| (config.hash.clone(), config.size, config.roles.clone())))?;
+    let mut status = EffectiveConfigStatus { hash, size, roles, secret_ref: None, not_stored: None };
     match &view.effective_config {
         EffectiveConfigView::None => return None,
         EffectiveConfigView::Hash => {}

@@ -47,6 +47,7 @@ fn fully_reported() -> AgentView {
         path: "pipeline:traces/exporter:otlp".into(),
         status: "StatusRecoverableError".into(),
         last_error: "rpc error: code = Unavailable".into(),
+        attributes: None,
     };
     view.record = AgentRecord {
         capabilities: capabilities(&[
@@ -75,7 +76,7 @@ fn fully_reported() -> AgentView {
                 })),
             },
         ),
-        effective_config: Some(EffectiveConfigSummary { hash: [7; 32], size: 5_120 }.into()),
+        effective_config: Some(EffectiveConfigSummary { hash: [7; 32], size: 5_120, roles: None }.into()),
         packages: None,
         available_components: Some(ComponentsSummary { hash: vec![9; 32], count: Some(87), names: None }.into()),
         custom_capabilities: (0..40).map(|number| format!("io.example.capability-{number}")).collect(),
@@ -98,7 +99,7 @@ fn refusal() -> String {
 fn refusing() -> AgentView {
     let mut view = fully_reported();
     view.record.health = Some(Health { healthy: true, started_at: Some(MORNING), ..Health::default() });
-    view.record.custom_capabilities.clear();
+    view.record.custom_capabilities = Box::default();
     view.record.offers[OfferKind::RemoteConfig].report =
         Some(Box::new(OfferReport { error: refusal(), ..report(OfferState::Failed) }));
     view.record.offers[OfferKind::RemoteConfig].failed =
@@ -154,7 +155,7 @@ fn in_use_since_is_the_first_use_of_the_current_certificate() {
 fn shortened_status_lists_contain_the_number_of_omitted_entries() {
     let status = rendered(&fully_reported(), &AgentStatus::default());
     let record = record_from_status(&status);
-    assert_eq!(record.custom_capabilities, Vec::<String>::new(), "the last entry is not a capability");
+    assert_eq!(record.custom_capabilities[..], Vec::<String>::new(), "the last entry is not a capability");
     let health = status.health.expect("health");
     assert_eq!((health.unhealthy_components.len(), health.unhealthy_left_out), (3, Some(44)));
     assert_eq!(status.custom_capabilities.len(), 16);
@@ -263,7 +264,7 @@ fn agent_object_with_errors_stays_below_4_kib() {
     let metadata = 600; // name, namespace, UID, resourceVersion, times, six labels
     let mut unhealthy = fully_reported();
     unhealthy.record.health.as_mut().expect("health").last_error = "x".repeat(200);
-    unhealthy.record.custom_capabilities.truncate(4);
+    unhealthy.record.custom_capabilities = unhealthy.record.custom_capabilities[..4].into();
     for mut view in [refusing(), unhealthy] {
         view.record.description = Some(Attributes {
             identifying: (0..4).map(|n| (format!("service.key{n}"), "v".repeat(36))).collect(),
@@ -279,7 +280,7 @@ fn agent_object_with_errors_stays_below_4_kib() {
 fn agent_object_with_settings_and_certificate_stays_below_4_kib() {
     let mut agent = fully_reported();
     agent.record.health = Some(Health { healthy: true, started_at: Some(MORNING), ..Health::default() });
-    agent.record.custom_capabilities.truncate(4);
+    agent.record.custom_capabilities = agent.record.custom_capabilities[..4].into();
     agent.record.description = Some(Attributes {
         identifying: (0..4).map(|n| (format!("service.key{n}"), "v".repeat(36))).collect(),
         non_identifying: (0..8).map(|n| (format!("host.key{n}"), "v".repeat(24))).collect(),
@@ -314,7 +315,7 @@ fn effective_config_secret_ref_stays_until_configuration_or_fleet_changes() {
     let before = rendered(&view, &AgentStatus::default());
     let kept = Some("opamp-effective-1".to_owned());
     assert_eq!(named(&before), (kept.clone(), None));
-    let summary = |hash| Some(EffectiveConfigSummary { hash: [hash; 32], size: 5_120 });
+    let summary = |hash| Some(EffectiveConfigSummary { hash: [hash; 32], size: 5_120, roles: None });
     let fleet =
         |name: &str| AssignmentView::Matched(FleetView { name: name.into(), offer: FleetOfferView::NoRevision });
     let unknown = EffectiveConfigTextView::Unknown;

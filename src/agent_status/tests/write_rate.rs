@@ -175,7 +175,7 @@ async fn shutdown_writes_pending_status_changes_without_delay() {
     bench.change(agent(1), |_| {});
     bench.wait_until_written().await;
     let began = now().instant;
-    bench.change(agent(1), |view| view.record.custom_capabilities.push("last.words".into()));
+    bench.change(agent(1), |view| view.record.custom_capabilities = ["last.words".into()].into());
     bench.change(agent(2), |_| {});
     assert_eq!(bench.writer.flush(began + Duration::from_secs(5)).await, 0);
     assert!(now().instant - began < Duration::from_millis(100));

@@ -341,6 +341,8 @@ agent_reasons! {
         Applying is ConfigApplied False => "",
         /// The agent failed to apply the configuration that it was offered. The
         /// operator does not offer the same configuration again by itself.
+        /// For an OpAMP bridge, this reason can also mean that the operator
+        /// withholds a configuration that would delete a collector.
         ConfigFailed is ConfigApplied False => "Correct the configuration. If it was not the cause, set `spec.reoffer.requestedAt` to the current time.",
         /// A template failed for this agent's attributes. The agent keeps its
         /// configuration; other members are not affected.

@@ -10,6 +10,7 @@ use crate::api::{
 
 /// Fields that can never need a third value, by the end of their path, with the reason.
 const BOOLEANS: &[(&str, &str)] = &[
+    ("Agent.status.health.collectors[].healthy", "OpAMP's ComponentHealth.healthy"),
     ("Agent.status.health.healthy", "OpAMP's ComponentHealth.healthy; not reported means no health at all"),
     ("Agent.status.revision.wasUnhealthy", "the rollout either considers the health or ignores it"),
     ("AgentFleet.spec.rollout.paused", "the field of this name in a Deployment"),

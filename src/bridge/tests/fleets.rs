@@ -44,6 +44,7 @@ pub(super) fn with_file(text: &str, origin: ContentOrigin) -> Revision {
     let file = RevisionFile {
         name: "collector.yaml".into(),
         content_type: "text/yaml".into(),
+        role: String::new(),
         origin,
         body: text.to_owned().into(),
     };

@@ -11,6 +11,7 @@ mod components;
 mod concurrency;
 mod convergence;
 mod credentials;
+mod current_clients;
 mod custom_messages;
 mod destinations;
 mod duplicates;

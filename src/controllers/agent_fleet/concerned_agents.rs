@@ -123,6 +123,7 @@ mod tests {
         let file = RevisionFile {
             name: "a".into(),
             content_type: String::new(),
+            role: String::new(),
             origin: ContentOrigin::Inline,
             body: body.into(),
         };

@@ -36,6 +36,7 @@ pub(super) fn fleet_with_secret(content: &'static str) -> FleetEntry {
     let file = RevisionFile {
         name: "token".into(),
         content_type: String::new(),
+        role: String::new(),
         origin: ContentOrigin::Secret,
         body: content.as_bytes().into(),
     };
@@ -68,7 +69,11 @@ fn fleet_offering(offering: Offering) -> FleetEntry {
 
 pub(super) fn text(files: &[(&str, &str)]) -> EffectiveConfigText {
     let files = files.iter().map(|(name, body)| {
-        let file = AgentConfigFile { body: body.as_bytes().to_vec().into(), content_type: "text/yaml".into() };
+        let file = AgentConfigFile {
+            body: body.as_bytes().to_vec().into(),
+            content_type: "text/yaml".into(),
+            role: String::new(),
+        };
         ((*name).to_owned(), file)
     });
     EffectiveConfigText { files: files.collect::<BTreeMap<_, _>>() }

@@ -179,6 +179,7 @@ fn revision(body: &'static str) -> Revision {
     let file = RevisionFile {
         name: "a".into(),
         content_type: String::new(),
+        role: String::new(),
         origin: ContentOrigin::Inline,
         body: Bytes::from_static(body.as_bytes()),
     };

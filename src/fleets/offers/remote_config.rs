@@ -35,6 +35,10 @@ use crate::{
 
 const _: () = assert!(MAX_ENTRIES <= 64, "`OfferInputs::entries` has one bit for each entry of a revision");
 
+/// Maximum size of the files of one agent in bytes: half of the 64 MiB that OpAMP 0.19 allows for a message. A revision
+/// is smaller, so only templates can exceed it.
+const SIZE_LIMIT: usize = 32 << 20;
+
 /// Error returned when an agent cannot be offered its files. The agent keeps its current configuration; other agents
 /// are not affected.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -218,11 +222,15 @@ fn encode(
     uid: &InstanceUid,
     attributes: &Attributes,
 ) -> Result<Option<EncodedOffer>, OfferError> {
-    let mut config_map = BTreeMap::new();
+    let (mut config_map, mut size) = (BTreeMap::new(), 0);
     for loaded in entries {
         for (index, file) in loaded.entry.files.iter().enumerate() {
             let body = loaded.render(index, file, uid, attributes)?;
-            let content = AgentConfigFile { body, content_type: file.content_type.clone() };
+            size += body.len();
+            if size > SIZE_LIMIT {
+                return Err(OfferError::Template(format!("the rendered files have more than {SIZE_LIMIT} bytes")));
+            }
+            let content = AgentConfigFile { body, content_type: file.content_type.clone(), role: file.role.clone() };
             if config_map.insert(file.name.clone(), content).is_some() {
                 return Err(OfferError::FileNameClash(file.name.clone()));
             }
@@ -235,8 +243,8 @@ fn encode(
     if config_map.len() > 1 && config_map.contains_key("") {
         return Err(OfferError::FileNameClash(String::new()));
     }
-    let hash = OfferHash::of_files(
-        config_map.iter().map(|(name, file)| (name.as_str(), file.content_type.as_str(), file.body.as_ref())),
+    let hash = OfferHash::of_files_with_roles(
+        config_map.iter().map(|(name, file)| ((&**name, &*file.content_type, &*file.body), &*file.role)),
     );
     let remote_config = AgentRemoteConfig {
         config: Some(AgentConfigMap { config_map }),
@@ -258,6 +266,7 @@ mod tests {
         RevisionFile {
             name: name.into(),
             content_type: "text/yaml".into(),
+            role: String::new(),
             origin: ContentOrigin::Inline,
             body: body.to_owned().into(),
         }
@@ -312,6 +321,26 @@ mod tests {
         assert_eq!(&remote_config.config_hash[..], offer.hash.as_bytes());
         let map = remote_config.config.unwrap().config_map;
         map.into_iter().map(|(name, file)| (name, String::from_utf8(file.body.to_vec()).unwrap())).collect()
+    }
+
+    #[test]
+    fn offer_contains_the_role_and_its_hash_covers_it() {
+        let hashes = ["", "main", "rules"].map(|role| {
+            let revision = loaded(vec![entry("a", "", vec![RevisionFile { role: role.into(), ..file("a", "b") }])]);
+            let offer = revision.offer(&InstanceUid::generate(), &Attributes::default(), SecretContent::Offered);
+            let config = ServerToAgent::decode(&*offer.unwrap().unwrap().encoded).unwrap().remote_config.unwrap();
+            assert_eq!(config.config.unwrap().config_map["a"].role, role);
+            config.config_hash
+        });
+        assert!(hashes[0] != hashes[1] && hashes[1] != hashes[2]);
+    }
+
+    #[test]
+    fn templates_cannot_produce_more_than_32_mib() {
+        let files = (0..34).map(|name| file(&name.to_string(), "{{ 'x' * 1000000 }}")).collect();
+        let revision = loaded(vec![RevisionEntry { template: TemplateMode::Jinja, ..entry("a", "", files) }]);
+        let offer = revision.offer(&InstanceUid::generate(), &Attributes::default(), SecretContent::Offered);
+        assert_eq!(offer.unwrap_err().to_string(), "the rendered files have more than 33554432 bytes");
     }
 
     #[test]

@@ -242,7 +242,8 @@ mod tests {
             .into_iter()
             .map(|(selector, (components, body))| {
                 let name = "collector.yaml".into();
-                let file = RevisionFile { name, content_type: String::new(), origin, body: body.into() };
+                let file =
+                    RevisionFile { name, content_type: String::new(), role: String::new(), origin, body: body.into() };
                 let entry = RemoteConfigEntry { name: "base".into(), selector: selector.cloned() };
                 (entry, [InspectedFile { file, components }])
             })

@@ -68,7 +68,13 @@ mod tests {
     type Entry = (RemoteConfigEntry, Vec<ConfigFile>);
 
     fn entry(remote_config: &str, selector: Option<AttributeSelector>, files: &[&str]) -> Entry {
-        let file = |name: &&str| ConfigFile { name: (*name).into(), content_type: None, body: None, body_from: None };
+        let file = |name: &&str| ConfigFile {
+            name: (*name).into(),
+            content_type: None,
+            role: None,
+            body: None,
+            body_from: None,
+        };
         (RemoteConfigEntry { name: remote_config.into(), selector }, files.iter().map(file).collect())
     }
 

@@ -107,7 +107,8 @@ impl Inspection {
         };
         let components = check(spec, &body, quoting(origin))?;
         let content_type = file.content_type.clone().unwrap_or_default();
-        let file = RevisionFile { name: file.name.clone(), content_type, origin, body };
+        let role = file.role.clone().unwrap_or_default();
+        let file = RevisionFile { name: file.name.clone(), content_type, role, origin, body };
         self.files.push(InspectedFile { file, components });
         Ok(())
     }
@@ -134,9 +135,9 @@ impl Inspection {
         }
         let mut files: Vec<&RevisionFile> = self.files.iter().map(|inspected| &inspected.file).collect();
         files.sort_by(|a, b| a.name.cmp(&b.name));
-        let files = files.into_iter().map(|file| (&*file.name, &*file.content_type, &*file.body));
-        let values = self.values.iter().map(|(name, value)| (&**name, "value", value.text.as_bytes()));
-        Some(OfferHash::of_files(files.chain(values)))
+        let files = files.into_iter().map(|file| ((&*file.name, &*file.content_type, &*file.body), &*file.role));
+        let values = self.values.iter().map(|(name, value)| ((&**name, "value", value.text.as_bytes()), ""));
+        Some(OfferHash::of_files_with_roles(files.chain(values)))
     }
 
     /// Returns the total size of the resolved files and values in bytes.

@@ -22,8 +22,17 @@ impl OfferHash {
     /// Returns the hash of a configuration (CFG-08, AMB-35): SHA-256 over the name, content type and body of each file.
     /// Each part is preceded by its length in bytes as a big-endian 64-bit number. `files` must be sorted by name.
     pub fn of_files<'a>(files: impl Iterator<Item = (&'a str, &'a str, &'a [u8])>) -> Self {
+        Self::of_files_with_roles(files.map(|file| (file, "")))
+    }
+
+    /// Like [`Self::of_files`]. A role that is not empty precedes its file: an impossible length, then its SHA-256.
+    pub fn of_files_with_roles<'a>(files: impl Iterator<Item = ((&'a str, &'a str, &'a [u8]), &'a str)>) -> Self {
         let mut digest = Sha256::new();
-        for (name, content_type, body) in files {
+        for ((name, content_type, body), role) in files {
+            if !role.is_empty() {
+                digest.update(u64::MAX.to_be_bytes());
+                digest.update(Sha256::digest(role));
+            }
             for part in [name.as_bytes(), content_type.as_bytes(), body] {
                 digest.update(u64::try_from(part.len()).unwrap_or(u64::MAX).to_be_bytes());
                 digest.update(part);

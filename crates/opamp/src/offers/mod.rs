@@ -1,7 +1,8 @@
 //! Offers: state that the server wants an agent to have, identified by a hash.
 //!
 //! One state machine, in `history`, decides for all kinds when the server sends an offer. Each kind has a module with
-//! its rules, and this file lists the kinds. The session names a kind only to answer certificate requests.
+//! its rules, and this file lists the kinds. The session names a kind only to answer certificate requests,
+//! and to protect the collectors of an OpAMP bridge.
 
 pub mod connection_settings;
 mod encoded;

@@ -34,6 +34,11 @@ impl AttributeMap {
         })
     }
 
+    /// Returns `None` for an empty map, which would use memory.
+    pub(super) fn unless_empty(self) -> Option<Self> {
+        (!self.0.lengths.is_empty()).then_some(self)
+    }
+
     /// Returns a copy that can be changed or serialized.
     #[must_use]
     pub fn to_map(&self) -> BTreeMap<String, String> {

@@ -49,7 +49,7 @@ pub fn attributes(description: &AgentDescription) -> Attributes {
     Attributes { identifying, non_identifying }
 }
 
-fn collect(list: &[KeyValue], limit: usize, admits: impl Fn(&str) -> bool) -> AttributeMap {
+pub(super) fn collect(list: &[KeyValue], limit: usize, admits: impl Fn(&str) -> bool) -> AttributeMap {
     let mut kept: BTreeMap<&str, &KeyValue> = BTreeMap::new();
     for attribute in list {
         let key = attribute.key.as_str();

@@ -2,7 +2,12 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use crate::{messages::AgentConfigFile, offers::OfferHash};
+use super::attribute_map::AttributeMap;
+use crate::{messages::AgentConfigFile, offers::OfferHash, text::shorten};
+
+/// Maximum number of stored roles, and maximum length of each role and file name in bytes.
+const ROLES_LIMIT: usize = 8;
+const TEXT_LIMIT: usize = 96;
 
 /// The text of an effective configuration. The session passes it on once and does not keep it. `Debug` omits the
 /// content, because it may contain secrets.
@@ -27,15 +32,21 @@ pub struct EffectiveConfigSummary {
     pub hash: [u8; 32],
     /// Total size of all bodies in bytes.
     pub size: usize,
+    /// The roles of the first files that have one, by name.
+    pub roles: Option<AttributeMap>,
 }
 
 /// Returns the hash and the total size of the files. Their bodies are opaque bytes (CFG-14).
 #[must_use]
 pub fn summarise(text: &EffectiveConfigText) -> EffectiveConfigSummary {
-    let files = text.files.iter().map(|(name, file)| (name.as_str(), file.content_type.as_str(), &file.body[..]));
+    let files = text.files.iter().map(|(name, file)| ((&**name, &*file.content_type, &*file.body), &*file.role));
+    let roles = text.files.iter().filter(|(_, file)| !file.role.is_empty()).take(ROLES_LIMIT);
+    let roles: AttributeMap =
+        roles.map(|(name, file)| (shorten(name, TEXT_LIMIT), shorten(&file.role, TEXT_LIMIT))).collect();
     EffectiveConfigSummary {
-        hash: *OfferHash::of_files(files).as_bytes(),
+        hash: *OfferHash::of_files_with_roles(files).as_bytes(),
         size: text.files.values().map(|file| file.body.len()).sum(),
+        roles: roles.unless_empty(),
     }
 }
 
@@ -45,7 +56,11 @@ mod tests {
 
     fn text(files: &[(&str, &str, &[u8])]) -> EffectiveConfigText {
         let files = files.iter().map(|(name, content_type, body)| {
-            let file = AgentConfigFile { body: body.to_vec().into(), content_type: (*content_type).into() };
+            let file = AgentConfigFile {
+                body: body.to_vec().into(),
+                content_type: (*content_type).into(),
+                role: String::new(),
+            };
             ((*name).into(), file)
         });
         EffectiveConfigText { files: files.collect() }

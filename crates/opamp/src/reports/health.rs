@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 
+use super::{attribute_map::AttributeMap, attributes::collect};
 use crate::{
     messages::ComponentHealth,
     text::{ERROR_LIMIT, shorten, truncate},
@@ -15,6 +16,8 @@ const STATUS_LIMIT: usize = 128;
 const COMPONENT_ERROR_LIMIT: usize = 256;
 /// Maximum length of a component's path in bytes.
 const PATH_LIMIT: usize = 256;
+/// Maximum number of attributes of the agent, and of each component.
+const ATTRIBUTES_LIMIT: usize = 8;
 
 /// The health of an agent, flattened for display.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -22,15 +25,17 @@ pub struct Health {
     /// Whether the agent reports that it is healthy.
     pub healthy: bool,
     /// The status text of the agent.
-    pub status: String,
+    pub status: Box<str>,
     /// The last error of the agent.
     pub last_error: String,
+    /// The first attributes in alphabetical order.
+    pub attributes: Option<AttributeMap>,
     /// When the agent started. `None` if it is not running.
     pub started_at: Option<Timestamp>,
     /// The first unhealthy components, up to a limit.
     pub unhealthy_components: Vec<UnhealthyComponent>,
     /// The number of other unhealthy components.
-    pub unhealthy_left_out: usize,
+    pub unhealthy_left_out: u32,
 }
 
 /// An unhealthy component.
@@ -42,6 +47,8 @@ pub struct UnhealthyComponent {
     pub status: String,
     /// The last error of the component.
     pub last_error: String,
+    /// The first attributes in alphabetical order.
+    pub attributes: Option<AttributeMap>,
 }
 
 /// Flattens the tree: returns the health of the root and the unhealthy components, parents before children.
@@ -49,8 +56,9 @@ pub struct UnhealthyComponent {
 pub fn health(root: &ComponentHealth) -> Health {
     let mut health = Health {
         healthy: root.healthy,
-        status: shorten(&root.status, STATUS_LIMIT),
+        status: shorten(&root.status, STATUS_LIMIT).into(),
         last_error: shorten(&root.last_error, ERROR_LIMIT),
+        attributes: collect(&root.attributes, ATTRIBUTES_LIMIT, |_| true).unless_empty(),
         started_at: start_time(root.start_time_unix_nano),
         unhealthy_components: Vec::new(),
         unhealthy_left_out: 0,
@@ -86,6 +94,7 @@ fn unhealthy(component: &ComponentHealth, path: &[&str]) -> UnhealthyComponent {
         path: shorten(&path, PATH_LIMIT),
         status: shorten(&component.status, STATUS_LIMIT),
         last_error: shorten(&component.last_error, COMPONENT_ERROR_LIMIT),
+        attributes: collect(&component.attributes, ATTRIBUTES_LIMIT, |_| true).unless_empty(),
     }
 }
 
@@ -116,11 +125,13 @@ mod tests {
                 healthy: false,
                 status: "Status".into(),
                 last_error: "degraded".into(),
+                attributes: None,
                 started_at: None,
                 unhealthy_components: vec![UnhealthyComponent {
                     path: "pipeline:traces/exporter:otlp".into(),
                     status: "Status".into(),
                     last_error: "connection refused".into(),
+                    attributes: None,
                 }],
                 unhealthy_left_out: 0,
             }

@@ -5,6 +5,7 @@
 
 mod attribute_map;
 mod attributes;
+pub mod collectors;
 mod components;
 mod effective_config;
 mod health;
@@ -17,7 +18,7 @@ pub use health::{Health, UnhealthyComponent, health};
 
 use crate::{
     capabilities::CapabilitySet,
-    messages::AgentToServer,
+    messages::{AgentToServer, AnyValue, any_value::Value},
     offers::{OfferKind, OfferStatus, PerKind, packages::PackageReports},
 };
 
@@ -39,7 +40,9 @@ pub struct AgentRecord {
     /// The components that the agent can run.
     pub available_components: Option<Box<ComponentsSummary>>,
     /// Custom capabilities, which the specification does not define.
-    pub custom_capabilities: Vec<String>,
+    pub custom_capabilities: Box<[String]>,
+    /// `None` unless the agent is the OpAMP bridge of the OpenTelemetry operator.
+    pub collectors: Option<Box<collectors::BridgedCollectors>>,
 }
 
 /// Calls `visit` with each status text and error in a message. Agents quote their configuration in these texts, so a
@@ -57,6 +60,18 @@ pub fn for_each_text(message: &mut AgentToServer, mut visit: impl FnMut(&mut Str
     while let Some(component) = components.pop() {
         visit(&mut component.status);
         visit(&mut component.last_error);
+        component.attributes.iter_mut().flat_map(|it| &mut it.value).for_each(|it| visit_value(it, &mut visit));
         components.extend(component.component_health_map.values_mut());
+    }
+}
+
+fn visit_value(any: &mut AnyValue, visit: &mut impl FnMut(&mut String)) {
+    match &mut any.value {
+        Some(Value::StringValue(text)) => visit(text),
+        Some(Value::ArrayValue(array)) => array.values.iter_mut().for_each(|it| visit_value(it, visit)),
+        Some(Value::KvlistValue(map)) => {
+            map.values.iter_mut().flat_map(|it| &mut it.value).for_each(|it| visit_value(it, visit));
+        }
+        Some(Value::BoolValue(_) | Value::IntValue(_) | Value::DoubleValue(_) | Value::BytesValue(_)) | None => {}
     }
 }

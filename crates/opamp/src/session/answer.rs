@@ -174,6 +174,9 @@ impl Session {
     ) -> PerKind<Option<Bytes>> {
         let due = PerKind::from_fn(|kind| {
             let (offer, rules) = (offer.of(kind)?, kind.rules());
+            if kind == OfferKind::RemoteConfig && self.may_delete_collectors(offer, effects) {
+                return None;
+            }
             let (history, status) = (self.offers[kind].get_or_insert_default(), &mut self.record.offers[kind]);
             let delivered = history.delivered;
             let target = OfferTarget { rules, hash: offer.hash, capabilities: self.record.capabilities, status };

@@ -24,6 +24,7 @@
 //! arguments, and the caller has already authorized the sender. A session stores no received messages.
 
 mod answer;
+mod collectors;
 mod commands;
 mod custom;
 mod duplicate_uid;

@@ -41,6 +41,10 @@ impl Session {
         self.update_full_state_request(&mut message, order, now);
         self.apply_packages(&message, effects);
         self.apply_components(message.available_components.as_ref(), effects);
+        let attributes = message.agent_description.as_ref().map(reports::attributes);
+        let has_new_attributes =
+            attributes.is_some() && set(&mut self.record.description, attributes, Changed::Details, effects);
+        self.apply_collectors(&message, effects);
         let record = &mut self.record;
         if let Some(health) = reported_health(&message, record.capabilities) {
             let changed = match (record.health.as_ref().is_none_or(|previous| previous.healthy), health.healthy) {
@@ -59,8 +63,7 @@ impl Session {
             let names = custom.capabilities.iter().take(CUSTOM_LIMIT).map(|name| shorten(name, CUSTOM_LENGTH_LIMIT));
             set(&mut record.custom_capabilities, names.collect(), Changed::Details, effects);
         }
-        let attributes = message.agent_description.as_ref().map(reports::attributes);
-        attributes.is_some() && set(&mut record.description, attributes, Changed::Details, effects)
+        has_new_attributes
     }
 
     fn apply_offer_statuses(&mut self, message: &mut AgentToServer, now: Now, effects: &mut Effects) {

@@ -1,6 +1,6 @@
 //! Compares `proto/` with the field tables of the specification: every message, field number, name and type, and every
 //! enum value (SPEC v0.17.0, INT-06). `schema.txt` was transcribed from the tables, not from `proto/`. Enums and their
-//! values have the names of the official schema (AMB-40).
+//! values have the names of the official schema (AMB-40). Both also have the two fields that version 0.19.0 added.
 
 use std::collections::BTreeMap;
 

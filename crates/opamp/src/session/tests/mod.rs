@@ -67,7 +67,11 @@ pub(super) fn uid() -> InstanceUid {
 /// Returns an offer of one file with this content. The hash covers only the content.
 pub(super) fn offering(content: &str) -> Offer {
     let hash = OfferHash::of(content.as_bytes());
-    let file = AgentConfigFile { body: Bytes::copy_from_slice(content.as_bytes()), content_type: String::new() };
+    let file = AgentConfigFile {
+        body: Bytes::copy_from_slice(content.as_bytes()),
+        content_type: String::new(),
+        role: String::new(),
+    };
     let config = AgentConfigMap { config_map: BTreeMap::from([(String::new(), file)]) };
     let remote_config =
         AgentRemoteConfig { config: Some(config), config_hash: Bytes::copy_from_slice(hash.as_bytes()) };
@@ -156,7 +160,7 @@ impl MessageBuilder {
 
     pub(super) fn running(mut self, content: &str) -> Self {
         let body = Bytes::copy_from_slice(content.as_bytes());
-        let file = AgentConfigFile { body, content_type: "text/yaml".into() };
+        let file = AgentConfigFile { body, content_type: "text/yaml".into(), role: String::new() };
         let config_map = Some(AgentConfigMap { config_map: BTreeMap::from([(String::new(), file)]) });
         self.0.effective_config = Some(EffectiveConfig { config_map });
         self

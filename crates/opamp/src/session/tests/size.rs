@@ -18,8 +18,7 @@ fn heap(session: &Session) -> usize {
     let description = record.description.as_ref().unwrap();
     let health = record.health.as_ref().unwrap();
     let report = record.offers[OfferKind::RemoteConfig].report.as_deref().unwrap();
-    let texts =
-        [health.status.capacity(), health.last_error.capacity(), report.hash.capacity(), report.error.capacity()];
+    let texts = [health.status.len(), health.last_error.capacity(), report.hash.capacity(), report.error.capacity()];
     let texts: usize = texts.into_iter().filter(|capacity| *capacity > 0).map(|capacity| capacity + OVERHEAD).sum();
     map(&description.identifying) + map(&description.non_identifying) + texts + size_of_val(report) + OVERHEAD
 }

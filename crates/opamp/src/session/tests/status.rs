@@ -372,15 +372,15 @@ fn custom_capabilities_are_replaced_completely_and_limited() {
     // CUS-01, CUS-02, CUS-04
     let mut harness = SessionHarness::known(HTTP);
     let _ = harness.receive(HTTP, say(2).custom(&["io.opentelemetry.pause", "nodots"]));
-    assert_eq!(harness.session.record().custom_capabilities, ["io.opentelemetry.pause", "nodots"]);
+    assert_eq!(harness.session.record().custom_capabilities[..], ["io.opentelemetry.pause", "nodots"]);
     let _ = harness.receive(HTTP, say(3).custom(&["io.opentelemetry.pause"]));
-    assert_eq!(harness.session.record().custom_capabilities, ["io.opentelemetry.pause"]);
+    assert_eq!(harness.session.record().custom_capabilities[..], ["io.opentelemetry.pause"]);
     let long = "x".repeat(1 << 20);
     let _ = harness.receive(HTTP, say(4).custom(&vec![long.as_str(); 40]));
     let kept = &harness.session.record().custom_capabilities;
     assert_eq!((kept.len(), kept[0].len()), (32, 128));
     let _ = harness.receive(HTTP, say(5).custom(&[]));
-    assert_eq!(harness.session.record().custom_capabilities, Vec::<String>::new());
+    assert_eq!(harness.session.record().custom_capabilities[..], Vec::<String>::new());
 }
 
 #[test]
