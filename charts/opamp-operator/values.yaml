@@ -52,6 +52,7 @@ tlsRoute:
   parentRefs: []
 
 # A port and a Service for clients that send custom messages to agents. See docs/tasks/talk-to-an-agent.md.
+# Sinks work without this. Tenants can point their Services at other addresses; config.sink-hosts limits the sinks.
 customMessages:
   enabled: false
 

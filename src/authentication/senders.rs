@@ -1,6 +1,6 @@
 //! Decides which clients may send custom messages to an agent.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
 use http::HeaderMap;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
@@ -27,8 +27,8 @@ use crate::{
 /// The audience of the tokens of senders. Such a token is useless at the API server. It also admits no agent, because
 /// the text after the first slash is not the name of a namespace.
 const AUDIENCE: &str = "opamp.dev/agents/custommessages";
-/// Limits the access reviews, like the token reviews.
-const RATE: Rate = Rate { burst: 500, interval: Duration::from_millis(10) };
+/// Limits the access reviews for the ServiceAccounts of one namespace.
+const RATE: Rate = Rate { burst: 200, interval: Duration::from_millis(20) };
 
 /// Why a client may not send a message.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub struct SenderAuthorizer {
     tokens: TokenReviewer,
     access: Api<SubjectAccessReview>,
     failures: Mutex<FailureLimiter>,
-    reviews: Mutex<TokenBucket>,
+    reviews: Mutex<HashMap<String, TokenBucket>>,
 }
 
 impl SenderAuthorizer {
@@ -97,7 +97,7 @@ impl SenderAuthorizer {
         namespace: &str,
         uid: InstanceUid,
     ) -> Result<String, SenderError> {
-        self.reviews.lock().try_take(RATE, now().instant).map_err(|_| SenderError::TooManyRequests)?;
+        take_review(&mut self.reviews.lock(), home)?;
         let user = format!("system:serviceaccount:{home}:{name}");
         // Kubernetes puts every ServiceAccount into exactly these groups.
         let groups = ["system:authenticated", "system:serviceaccounts", &format!("system:serviceaccounts:{home}")]
@@ -122,5 +122,23 @@ impl SenderAuthorizer {
             Ok(_) => Err(SenderError::Forbidden(user)),
             Err(error) => Err(SenderError::Unavailable(format!("create subjectaccessreviews: {}", describe(&error)))),
         }
+    }
+}
+
+fn take_review(buckets: &mut HashMap<String, TokenBucket>, namespace: &str) -> Result<(), SenderError> {
+    let now = now().instant;
+    buckets.retain(|_, bucket| bucket.tokens(RATE, now) < RATE.burst);
+    buckets.entry(namespace.into()).or_default().try_take(RATE, now).map_err(|_| SenderError::TooManyRequests)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn senders_of_one_namespace_cannot_use_the_reviews_of_another() {
+        let mut buckets = HashMap::new();
+        assert_eq!((0..300).filter(|_| take_review(&mut buckets, "shop").is_ok()).count(), 200);
+        assert!(take_review(&mut buckets, "bank").is_ok());
     }
 }

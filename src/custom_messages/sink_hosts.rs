@@ -39,18 +39,22 @@ impl HostPattern {
 }
 
 /// Resolves the name of a sink for one connection. A tenant controls the addresses of its Services, so this refuses
-/// the operator's own pod and the metadata services of clouds.
+/// loopback addresses and the metadata services of clouds.
 pub(super) async fn resolve(name: Name) -> io::Result<std::vec::IntoIter<SocketAddr>> {
     let addresses: Vec<_> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
     if addresses.iter().any(|address| is_local(address.ip())) {
-        return Err(io::Error::other("the name has a loopback or link-local address"));
+        return Err(io::Error::other("the name has a loopback or link-local address, or that of a metadata service"));
     }
     Ok(addresses.into_iter())
 }
 
 fn is_local(address: IpAddr) -> bool {
     match address.to_canonical() {
-        IpAddr::V4(address) => address.is_loopback() || address.is_unspecified() || address.is_link_local(),
+        IpAddr::V4(address) => {
+            // Alibaba Cloud and Azure use these addresses.
+            let is_metadata = matches!(address.octets(), [100, 100, 100, 200] | [168, 63, 129, 16]);
+            address.is_loopback() || address.is_unspecified() || address.is_link_local() || is_metadata
+        }
         IpAddr::V6(address) => {
             let is_aws_metadata = address.segments().starts_with(&[0xfd00, 0xec2]);
             address.is_loopback() || address.is_unspecified() || address.is_unicast_link_local() || is_aws_metadata
@@ -73,7 +77,7 @@ mod tests {
 
     #[test]
     fn loopback_and_metadata_addresses_are_local() {
-        for address in ["127.0.0.2", "0.0.0.0", "169.254.169.254", "::ffff:169.254.169.254", "::1", "fd00:ec2::254"] {
+        for address in ["127.0.0.2", "0.0.0.0", "100.100.100.200", "::ffff:169.254.169.254", "::1", "fd00:ec2::254"] {
             assert!(is_local(address.parse().unwrap()), "{address}");
         }
         assert!(!is_local([10, 96, 0, 7].into()));

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     convert::Infallible,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -81,22 +81,22 @@ pub async fn start(address: SocketAddr, pages: AdminPages) -> anyhow::Result<Soc
     Ok(local)
 }
 
-/// Serves at most `limit` connections. Each further one closes the oldest.
+/// Serves at most `limit` connections. Each further one closes the oldest of the address that has the most.
 pub async fn accept<F>(listener: TcpListener, limit: usize, serve: impl Fn(TcpStream) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let mut open: VecDeque<AbortHandle> = VecDeque::new();
+    let mut open: VecDeque<(IpAddr, AbortHandle)> = VecDeque::new();
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => {
-                open.retain(|connection| !connection.is_finished());
+            Ok((stream, remote)) => {
+                open.retain(|(_, connection)| !connection.is_finished());
                 if open.len() >= limit
-                    && let Some(oldest) = open.pop_front()
+                    && let Some((_, oldest)) = oldest_of_busiest(&open).and_then(|index| open.remove(index))
                 {
                     oldest.abort();
                 }
-                open.push_back(tokio::spawn(serve(stream)).abort_handle());
+                open.push_back((remote.ip(), tokio::spawn(serve(stream)).abort_handle()));
             }
             Err(error) => {
                 tracing::warn!(%error, port = listener.local_addr().ok().map(|it| it.port()), "cannot accept a connection");
@@ -104,6 +104,10 @@ where
             }
         }
     }
+}
+
+fn oldest_of_busiest<T>(open: &VecDeque<(IpAddr, T)>) -> Option<usize> {
+    (0..open.len()).rev().max_by_key(|index| open.iter().filter(|(address, _)| *address == open[*index].0).count())
 }
 
 async fn serve(stream: TcpStream, pages: Arc<AdminPages>) {
@@ -172,6 +176,12 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(5), stream.read_to_string(&mut response)).await.unwrap().unwrap();
         assert!(response.starts_with(&format!("HTTP/1.1 {status} ")) && response.ends_with(end), "{response}");
         response
+    }
+
+    #[test]
+    fn address_with_the_most_connections_loses_its_oldest() {
+        let open = VecDeque::from([1_u8, 2, 3, 2].map(|host| (IpAddr::from([10, 0, 0, host]), ())));
+        assert_eq!(oldest_of_busiest(&open), Some(1));
     }
 
     #[tokio::test]
