@@ -95,6 +95,180 @@ spec:
                 required:
                 - name
                 type: object
+              customCapabilities:
+                description: |-
+                  The custom capabilities that the operator announces to members, at most
+                  16. It carries custom messages only for these. A change takes effect at
+                  once and creates no revision.
+                items:
+                  description: A custom capability, and the receiver of its messages.
+                  properties:
+                    capability:
+                      description: |-
+                        The name of the capability: a reverse domain name with an optional
+                        version, such as `com.example.pause/v2`. At most 128 characters.
+                      maxLength: 128
+                      minLength: 1
+                      type: string
+                      x-kubernetes-validations:
+                      - message: "capability: must be a reverse domain name such as com.example.pause or com.example.pause/v2"
+                        rule: self.matches('^[A-Za-z0-9_-]+([.][A-Za-z0-9_-]+)+(/[A-Za-z0-9._-]+)?$')
+                    sink:
+                      description: |-
+                        The HTTP server that gets the messages of members as CloudEvents. If a
+                        delivery fails, the fleet gets the event `SinkFailed`. If this field is
+                        absent, the operator ignores the messages of members, but clients can
+                        still send messages to them.
+                      properties:
+                        caFrom:
+                          description: |-
+                            The CA certificates that verify the sink, in PEM format.
+                            Default: those of the operator's system; its image contains none.
+                          properties:
+                            configMapKeyRef:
+                              description: A key of a ConfigMap in this namespace.
+                              properties:
+                                key:
+                                  description: The key in the object's data, of 1 to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: "key: must be a data key of letters, digits, '-', '_' and '.'"
+                                    rule: self.matches('^[A-Za-z0-9._-]+$')
+                                name:
+                                  description: The name of the object, of 1 to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: "name: must be an object's name of lower case letters, digits, '-' and '.'"
+                                    rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                              required:
+                              - key
+                              - name
+                              type: object
+                            secretKeyRef:
+                              description: A key of a Secret in this namespace.
+                              properties:
+                                key:
+                                  description: The key in the object's data, of 1 to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: "key: must be a data key of letters, digits, '-', '_' and '.'"
+                                    rule: self.matches('^[A-Za-z0-9._-]+$')
+                                name:
+                                  description: The name of the object, of 1 to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: "name: must be an object's name of lower case letters, digits, '-' and '.'"
+                                    rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                              required:
+                              - key
+                              - name
+                              type: object
+                          type: object
+                          x-kubernetes-validations:
+                          - message: "caFrom: exactly one of configMapKeyRef and secretKeyRef must be set"
+                            rule: has(self.configMapKeyRef) != has(self.secretKeyRef)
+                        headers:
+                          description: |-
+                            Additional headers of each request, at most 8. The sink gets them, not
+                            the agents. The operator reads changed values within 30 seconds.
+                          items:
+                            description: An HTTP header.
+                            properties:
+                              name:
+                                description: The name of the header, of 1 to 128 characters.
+                                maxLength: 128
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: "name: must be the name of an HTTP header"
+                                  rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                              value:
+                                description: |-
+                                  The value, of at most 8192 characters. Do not use this field for
+                                  secrets.
+                                  Exactly one of `value` and `valueFrom` is set.
+                                maxLength: 8192
+                                type: string
+                                x-kubernetes-validations:
+                                - message: "value: control characters are not allowed in a header"
+                                  rule: "!self.matches('[[:cntrl:]]')"
+                              valueFrom:
+                                description: |-
+                                  The key of a Secret that contains the value. Agents get it unchanged:
+                                  for `Authorization`, the key must contain `Bearer ` and the token. When
+                                  the value changes, agents are offered the new one at once.
+                                  Exactly one of `value` and `valueFrom` is set.
+                                properties:
+                                  secretKeyRef:
+                                    description: A key of a Secret in this namespace.
+                                    properties:
+                                      key:
+                                        description: The key in the object's data, of 1 to 253 characters.
+                                        maxLength: 253
+                                        minLength: 1
+                                        type: string
+                                        x-kubernetes-validations:
+                                        - message: "key: must be a data key of letters, digits, '-', '_' and '.'"
+                                          rule: self.matches('^[A-Za-z0-9._-]+$')
+                                      name:
+                                        description: The name of the object, of 1 to 253 characters.
+                                        maxLength: 253
+                                        minLength: 1
+                                        type: string
+                                        x-kubernetes-validations:
+                                        - message: "name: must be an object's name of lower case letters, digits, '-' and '.'"
+                                          rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                                    required:
+                                    - key
+                                    - name
+                                    type: object
+                                required:
+                                - secretKeyRef
+                                type: object
+                            required:
+                            - name
+                            type: object
+                            x-kubernetes-validations:
+                            - message: a header needs exactly one of value and valueFrom
+                              rule: has(self.value) != has(self.valueFrom)
+                          maxItems: 8
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        url:
+                          description: |-
+                            The `http` or `https` URL, of at most 2048 characters. The host must be
+                            a Service of this namespace, such as `discovery.telemetry.svc`, unless
+                            the operator's flag `--sink-hosts` allows others.
+                          maxLength: 2048
+                          minLength: 1
+                          type: string
+                          x-kubernetes-validations:
+                          - message: "url: must be an http or https URL such as http://discovery.telemetry.svc/events, without user or fragment"
+                            rule: self.matches('^https?://[^/?#@[:space:]]+(/[^#[:space:]]*)?$')
+                      required:
+                      - url
+                      type: object
+                      x-kubernetes-validations:
+                      - message: "sink: caFrom and headers from Secrets require an https URL"
+                        rule: >-
+                          self.url.startsWith('https://') || (!has(self.caFrom) && (!has(self.headers) ||
+                          self.headers.all(header, !has(header.valueFrom))))
+                  required:
+                  - capability
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-map-keys:
+                - capability
+                x-kubernetes-list-type: map
               effectiveConfig:
                 description: |-
                   How much of each member's effective configuration the operator keeps.

@@ -494,6 +494,14 @@ spec:
                     - TooMany
                     - Refused
                     type: string
+                  roles:
+                    additionalProperties:
+                      maxLength: 1024
+                      type: string
+                    description: The roles of the first 8 files that have one, by file name.
+                    maxProperties: 8
+                    type: object
+                    x-kubernetes-map-type: atomic
                   secretRef:
                     description: |-
                       The Secret that contains the redacted text, if the fleet requests it.
@@ -526,6 +534,40 @@ spec:
               health:
                 description: The health that the agent reports. Absent until the agent reports it.
                 properties:
+                  attributes:
+                    additionalProperties:
+                      maxLength: 1024
+                      type: string
+                    description: The first 8 attributes of the health report, with shortened values.
+                    maxProperties: 8
+                    type: object
+                    x-kubernetes-map-type: atomic
+                  collectors:
+                    description: |-
+                      The first 128 collectors, if the agent is the OpAMP bridge of the
+                      OpenTelemetry operator.
+                    items:
+                      description: A collector behind an OpAMP bridge.
+                      properties:
+                        healthy:
+                          description: Whether the bridge reports that the collector is healthy.
+                          type: boolean
+                        name:
+                          description: The namespace and the name of the collector, such as `shop/gateway`.
+                          maxLength: 317
+                          type: string
+                        status:
+                          description: The status text, such as `2/3` for the number of ready pods.
+                          maxLength: 4096
+                          type: string
+                      required:
+                      - healthy
+                      - name
+                      - status
+                      type: object
+                    maxItems: 128
+                    type: array
+                    x-kubernetes-list-type: atomic
                   healthy:
                     description: |-
                       Whether the agent reports that it is healthy. The condition `Healthy`
@@ -550,6 +592,14 @@ spec:
                     items:
                       description: An unhealthy component.
                       properties:
+                        attributes:
+                          additionalProperties:
+                            maxLength: 1024
+                            type: string
+                          description: The first 8 attributes of the health report, with shortened values.
+                          maxProperties: 8
+                          type: object
+                          x-kubernetes-map-type: atomic
                         lastError:
                           description: The error that the agent reports for the component.
                           maxLength: 4096

@@ -150,6 +150,197 @@ spec:
                 required:
                 - name
                 type: object
+              customCapabilities:
+                description: |-
+                  The custom capabilities that the operator announces to members, at most
+                  16. It carries custom messages only for these. A change takes effect at
+                  once and creates no revision.
+                items:
+                  description: A custom capability, and the receiver of its messages.
+                  properties:
+                    capability:
+                      description: |-
+                        The name of the capability: a reverse domain name with an optional
+                        version, such as `com.example.pause/v2`. At most 128 characters.
+                      maxLength: 128
+                      minLength: 1
+                      type: string
+                      x-kubernetes-validations:
+                      - message: 'capability: must be a reverse domain name such as
+                          com.example.pause or com.example.pause/v2'
+                        rule: self.matches('^[A-Za-z0-9_-]+([.][A-Za-z0-9_-]+)+(/[A-Za-z0-9._-]+)?$')
+                    sink:
+                      description: |-
+                        The HTTP server that gets the messages of members as CloudEvents. If a
+                        delivery fails, the fleet gets the event `SinkFailed`. If this field is
+                        absent, the operator ignores the messages of members, but clients can
+                        still send messages to them.
+                      properties:
+                        caFrom:
+                          description: |-
+                            The CA certificates that verify the sink, in PEM format.
+                            Default: those of the operator's system; its image contains none.
+                          properties:
+                            configMapKeyRef:
+                              description: A key of a ConfigMap in this namespace.
+                              properties:
+                                key:
+                                  description: The key in the object's data, of 1
+                                    to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'key: must be a data key of letters,
+                                      digits, ''-'', ''_'' and ''.'''
+                                    rule: self.matches('^[A-Za-z0-9._-]+$')
+                                name:
+                                  description: The name of the object, of 1 to 253
+                                    characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'name: must be an object''s name of lower
+                                      case letters, digits, ''-'' and ''.'''
+                                    rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                              required:
+                              - key
+                              - name
+                              type: object
+                            secretKeyRef:
+                              description: A key of a Secret in this namespace.
+                              properties:
+                                key:
+                                  description: The key in the object's data, of 1
+                                    to 253 characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'key: must be a data key of letters,
+                                      digits, ''-'', ''_'' and ''.'''
+                                    rule: self.matches('^[A-Za-z0-9._-]+$')
+                                name:
+                                  description: The name of the object, of 1 to 253
+                                    characters.
+                                  maxLength: 253
+                                  minLength: 1
+                                  type: string
+                                  x-kubernetes-validations:
+                                  - message: 'name: must be an object''s name of lower
+                                      case letters, digits, ''-'' and ''.'''
+                                    rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                              required:
+                              - key
+                              - name
+                              type: object
+                          type: object
+                          x-kubernetes-validations:
+                          - message: 'caFrom: exactly one of configMapKeyRef and secretKeyRef
+                              must be set'
+                            rule: has(self.configMapKeyRef) != has(self.secretKeyRef)
+                        headers:
+                          description: |-
+                            Additional headers of each request, at most 8. The sink gets them, not
+                            the agents. The operator reads changed values within 30 seconds.
+                          items:
+                            description: An HTTP header.
+                            properties:
+                              name:
+                                description: The name of the header, of 1 to 128 characters.
+                                maxLength: 128
+                                minLength: 1
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'name: must be the name of an HTTP header'
+                                  rule: self.matches('^[A-Za-z0-9!#$%&*+.^_|~-]+$')
+                              value:
+                                description: |-
+                                  The value, of at most 8192 characters. Do not use this field for
+                                  secrets.
+                                  Exactly one of `value` and `valueFrom` is set.
+                                maxLength: 8192
+                                type: string
+                                x-kubernetes-validations:
+                                - message: 'value: control characters are not allowed
+                                    in a header'
+                                  rule: '!self.matches(''[[:cntrl:]]'')'
+                              valueFrom:
+                                description: |-
+                                  The key of a Secret that contains the value. Agents get it unchanged:
+                                  for `Authorization`, the key must contain `Bearer ` and the token. When
+                                  the value changes, agents are offered the new one at once.
+                                  Exactly one of `value` and `valueFrom` is set.
+                                properties:
+                                  secretKeyRef:
+                                    description: A key of a Secret in this namespace.
+                                    properties:
+                                      key:
+                                        description: The key in the object's data,
+                                          of 1 to 253 characters.
+                                        maxLength: 253
+                                        minLength: 1
+                                        type: string
+                                        x-kubernetes-validations:
+                                        - message: 'key: must be a data key of letters,
+                                            digits, ''-'', ''_'' and ''.'''
+                                          rule: self.matches('^[A-Za-z0-9._-]+$')
+                                      name:
+                                        description: The name of the object, of 1
+                                          to 253 characters.
+                                        maxLength: 253
+                                        minLength: 1
+                                        type: string
+                                        x-kubernetes-validations:
+                                        - message: 'name: must be an object''s name
+                                            of lower case letters, digits, ''-'' and
+                                            ''.'''
+                                          rule: self.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$')
+                                    required:
+                                    - key
+                                    - name
+                                    type: object
+                                required:
+                                - secretKeyRef
+                                type: object
+                            required:
+                            - name
+                            type: object
+                            x-kubernetes-validations:
+                            - message: a header needs exactly one of value and valueFrom
+                              rule: has(self.value) != has(self.valueFrom)
+                          maxItems: 8
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        url:
+                          description: |-
+                            The `http` or `https` URL, of at most 2048 characters. The host must be
+                            a Service of this namespace, such as `discovery.telemetry.svc`, unless
+                            the operator's flag `--sink-hosts` allows others.
+                          maxLength: 2048
+                          minLength: 1
+                          type: string
+                          x-kubernetes-validations:
+                          - message: 'url: must be an http or https URL such as http://discovery.telemetry.svc/events,
+                              without user or fragment'
+                            rule: self.matches('^https?://[^/?#@[:space:]]+(/[^#[:space:]]*)?$')
+                      required:
+                      - url
+                      type: object
+                      x-kubernetes-validations:
+                      - message: 'sink: caFrom and headers from Secrets require an
+                          https URL'
+                        rule: self.url.startsWith('https://') || (!has(self.caFrom)
+                          && (!has(self.headers) || self.headers.all(header, !has(header.valueFrom))))
+                  required:
+                  - capability
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-map-keys:
+                - capability
+                x-kubernetes-list-type: map
               effectiveConfig:
                 description: |-
                   How much of each member's effective configuration the operator keeps.
@@ -2253,6 +2444,15 @@ spec:
                     - TooMany
                     - Refused
                     type: string
+                  roles:
+                    additionalProperties:
+                      maxLength: 1024
+                      type: string
+                    description: The roles of the first 8 files that have one, by
+                      file name.
+                    maxProperties: 8
+                    type: object
+                    x-kubernetes-map-type: atomic
                   secretRef:
                     description: |-
                       The Secret that contains the redacted text, if the fleet requests it.
@@ -2287,6 +2487,44 @@ spec:
                 description: The health that the agent reports. Absent until the agent
                   reports it.
                 properties:
+                  attributes:
+                    additionalProperties:
+                      maxLength: 1024
+                      type: string
+                    description: The first 8 attributes of the health report, with
+                      shortened values.
+                    maxProperties: 8
+                    type: object
+                    x-kubernetes-map-type: atomic
+                  collectors:
+                    description: |-
+                      The first 128 collectors, if the agent is the OpAMP bridge of the
+                      OpenTelemetry operator.
+                    items:
+                      description: A collector behind an OpAMP bridge.
+                      properties:
+                        healthy:
+                          description: Whether the bridge reports that the collector
+                            is healthy.
+                          type: boolean
+                        name:
+                          description: The namespace and the name of the collector,
+                            such as `shop/gateway`.
+                          maxLength: 317
+                          type: string
+                        status:
+                          description: The status text, such as `2/3` for the number
+                            of ready pods.
+                          maxLength: 4096
+                          type: string
+                      required:
+                      - healthy
+                      - name
+                      - status
+                      type: object
+                    maxItems: 128
+                    type: array
+                    x-kubernetes-list-type: atomic
                   healthy:
                     description: |-
                       Whether the agent reports that it is healthy. The condition `Healthy`
@@ -2312,6 +2550,15 @@ spec:
                     items:
                       description: An unhealthy component.
                       properties:
+                        attributes:
+                          additionalProperties:
+                            maxLength: 1024
+                            type: string
+                          description: The first 8 attributes of the health report,
+                            with shortened values.
+                          maxProperties: 8
+                          type: object
+                          x-kubernetes-map-type: atomic
                         lastError:
                           description: The error that the agent reports for the component.
                           maxLength: 4096
@@ -4667,6 +4914,13 @@ spec:
                         rule: '!self.matches(''[[:cntrl:]]'')'
                       - message: 'name: .. is not allowed as a part of a file''s name'
                         rule: '!self.matches(r''(^|[/\\])[.][.]([/\\]|$)'')'
+                    role:
+                      description: |-
+                        The purpose of the file, of at most 64 characters. Each type of agent
+                        defines its roles. Agents that predate OpAMP 0.19 ignore it.
+                        Default: agents get none.
+                      maxLength: 64
+                      type: string
                   required:
                   - name
                   type: object
@@ -5030,6 +5284,10 @@ rules:
 # Kubernetes has no namespaced right to check tokens of ServiceAccounts.
 - apiGroups: [authentication.k8s.io]
   resources: [tokenreviews]
+  verbs: [create]
+# To check whether a client may send custom messages to an agent.
+- apiGroups: [authorization.k8s.io]
+  resources: [subjectaccessreviews]
   verbs: [create]
 ---
 # Source: opamp-operator/templates/rbac.yaml

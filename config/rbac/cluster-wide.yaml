@@ -82,6 +82,10 @@ rules:
 - apiGroups: [authentication.k8s.io]
   resources: [tokenreviews]
   verbs: [create]
+# To check whether a client may send custom messages to an agent.
+- apiGroups: [authorization.k8s.io]
+  resources: [subjectaccessreviews]
+  verbs: [create]
 ---
 # Source: opamp-operator/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1

@@ -155,6 +155,13 @@ spec:
                         rule: "!self.matches('[[:cntrl:]]')"
                       - message: "name: .. is not allowed as a part of a file's name"
                         rule: "!self.matches(r'(^|[/\\\\])[.][.]([/\\\\]|$)')"
+                    role:
+                      description: |-
+                        The purpose of the file, of at most 64 characters. Each type of agent
+                        defines its roles. Agents that predate OpAMP 0.19 ignore it.
+                        Default: agents get none.
+                      maxLength: 64
+                      type: string
                   required:
                   - name
                   type: object
