@@ -150,6 +150,8 @@ impl WriteQueue {
         };
         if let Some(next) = next {
             self.enqueue(uid, next);
+        } else if entry.backoff.is_idle(now) {
+            self.agents.remove(&uid);
         }
     }
 

@@ -6,6 +6,7 @@ use std::{
 };
 
 use opamp::offers::{CertificateRequests, Offer, OfferHash};
+use thin_vec::ThinVec;
 
 use crate::{
     agent_status::{
@@ -42,7 +43,7 @@ pub struct AgentAssignment {
     /// The epoch of the fleet that this replica no longer waits for.
     skipped_fleet_epoch: i64,
     /// Previous states of fleets with secrets. The agent may still quote these secrets in an error message.
-    pub previous_fleets: Vec<Arc<FleetEntry>>,
+    pub previous_fleets: ThinVec<Arc<FleetEntry>>,
 }
 
 /// The connection settings of an agent's fleet.

@@ -23,7 +23,8 @@ const OUTBOX_LIMIT: usize = 4 * MAX_AGENTS_PER_CONNECTION;
 /// The WebSockets on which at least one agent has sent a message.
 #[derive(Default)]
 pub struct Connections {
-    open: Mutex<HashMap<ConnectionId, ConnectionState>>,
+    /// Boxed, because up to half of the table is empty.
+    open: Mutex<HashMap<ConnectionId, Box<ConnectionState>>>,
 }
 
 /// One WebSocket. Most carry a single agent and have nothing to push.
@@ -72,11 +73,13 @@ impl Connections {
             return AgentRegistration::Added;
         }
         let mut open = self.open.lock();
-        let state = open.entry(connection.id).or_insert_with(|| ConnectionState {
-            connection: Arc::clone(connection),
-            agents: Vec::with_capacity(1),
-            generation: 0,
-            due: None,
+        let state = open.entry(connection.id).or_insert_with(|| {
+            Box::new(ConnectionState {
+                connection: Arc::clone(connection),
+                agents: Vec::with_capacity(1),
+                generation: 0,
+                due: None,
+            })
         });
         match state.agents.binary_search(&uid) {
             Ok(_) => AgentRegistration::AlreadyPresent,

@@ -147,7 +147,14 @@ async fn renews_500_certificates_due_at_once_in_time_and_within_rate_limits() {
     fleet(&scenario, &operator, "1m");
     let ca = scenario.ca().await;
     let bearer = format!("Bearer {TOKEN}");
-    let many = || agents(HALF, "edge").trusting(&ca).header("Authorization", &bearer).with("-start-rate", "50");
+    // The test agents forget the offered interval when they reconnect, and would count as silent.
+    let many = || {
+        agents(HALF, "edge")
+            .with("-heartbeat", "5s")
+            .trusting(&ca)
+            .header("Authorization", &bearer)
+            .with("-start-rate", "50")
+    };
     let own = many().seed("own").asking_for_certificates().start(&operator.websocket());
     let operators = many().seed("operators").taking_settings().start(&operator.websocket());
     let began = Instant::now();

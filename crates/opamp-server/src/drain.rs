@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// Tells every task that the server shuts down, and assigns each WebSocket a time to close.
 #[derive(Debug)]
@@ -36,8 +36,8 @@ impl Drain {
     }
 
     /// Waits until the drain starts.
-    pub fn started(&self) -> WaitForCancellationFuture<'_> {
-        self.started.cancelled()
+    pub fn started(&self) -> WaitForCancellationFutureOwned {
+        self.started.clone().cancelled_owned()
     }
 
     /// Returns when the calling WebSocket must close. Each WebSocket calls this once, after [`Self::started`].

@@ -58,13 +58,13 @@ fn fully_reported() -> AgentView {
             Capability::ReportsHealth,
             Capability::ReportsAvailableComponents,
         ]),
-        health: Some(Health {
+        health: Some(Box::new(Health {
             last_error: "out of memory".into(),
             started_at: Some(MORNING),
             unhealthy_components: vec![component; 7],
             unhealthy_left_out: 40,
             ..Health::default()
-        }),
+        })),
         offers: PerKind::default().with(
             OfferKind::RemoteConfig,
             OfferStatus {
@@ -98,7 +98,7 @@ fn refusal() -> String {
 /// An agent that has rejected its configuration and is otherwise healthy.
 fn refusing() -> AgentView {
     let mut view = fully_reported();
-    view.record.health = Some(Health { healthy: true, started_at: Some(MORNING), ..Health::default() });
+    view.record.health = Some(Box::new(Health { healthy: true, started_at: Some(MORNING), ..Health::default() }));
     view.record.custom_capabilities = Box::default();
     view.record.offers[OfferKind::RemoteConfig].report =
         Some(Box::new(OfferReport { error: refusal(), ..report(OfferState::Failed) }));
@@ -279,7 +279,7 @@ fn agent_object_with_errors_stays_below_4_kib() {
 #[test]
 fn agent_object_with_settings_and_certificate_stays_below_4_kib() {
     let mut agent = fully_reported();
-    agent.record.health = Some(Health { healthy: true, started_at: Some(MORNING), ..Health::default() });
+    agent.record.health = Some(Box::new(Health { healthy: true, started_at: Some(MORNING), ..Health::default() }));
     agent.record.custom_capabilities = agent.record.custom_capabilities[..4].into();
     agent.record.description = Some(Attributes {
         identifying: (0..4).map(|n| (format!("service.key{n}"), "v".repeat(36))).collect(),

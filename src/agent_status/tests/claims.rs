@@ -29,7 +29,7 @@ async fn existing_object_is_read_once_and_claimed_in_the_first_patch() {
     let ViewsCall::Remembered(status) = &observed[0] else { panic!("{observed:?}") };
     assert_eq!(status.attributes.as_ref().expect("attributes").identifying["service.name"], "from-the-status");
     assert_eq!(observed.len(), 1);
-    bench.change(agent(1), |view| view.record.health = Some(Health::default()));
+    bench.change(agent(1), |view| view.record.health = Some(Box::default()));
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status"]);
     assert_eq!(bench.epoch("telemetry", agent(1)), 5, "the same session");
@@ -53,7 +53,7 @@ async fn after_a_conflict_the_object_is_read_and_written_again() {
     bench.server.requests();
     let reoffer = json!({"spec": {"reoffer": {"requestedAt": "2026-11-29T12:00:00Z"}}});
     bench.server.modify("telemetry", &agent(1).to_string(), &reoffer);
-    bench.change(agent(1), |view| view.record.health = Some(Health::default()));
+    bench.change(agent(1), |view| view.record.health = Some(Box::default()));
     bench.wait_until_written().await;
     assert_eq!(
         bench.server.requests(),
@@ -87,7 +87,7 @@ async fn superseded_session_writes_nothing_until_a_new_session_claims() {
     bench.server.modify("telemetry", &agent(1).to_string(), &json!({"status": of_another_replica(2)}));
     bench.server.requests();
     bench.calls();
-    bench.change(agent(1), |view| view.record.health = Some(Health::default()));
+    bench.change(agent(1), |view| view.record.health = Some(Box::default()));
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status", "GET telemetry"]);
     assert_eq!(bench.calls(), [ViewsCall::Superseded { claim_number: 1, by: "opamp-operator-1".into() }]);
@@ -111,7 +111,7 @@ async fn object_is_read_again_after_an_unanswered_write() {
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status", "GET telemetry"], "it had been written");
     assert_eq!(bench.epoch("telemetry", agent(1)), 2);
-    bench.change(agent(1), |view| view.record.health = Some(Health::default()));
+    bench.change(agent(1), |view| view.record.health = Some(Box::default()));
     bench.wait_until_written().await;
     assert_eq!(bench.epoch("telemetry", agent(1)), 2, "the writer recognizes its own claim");
 }

@@ -137,7 +137,7 @@ async fn object_deleted_during_a_write_is_created_again() {
     bench.sync_cache();
     bench.server.requests();
     bench.server.fail_next(Fault::Silence);
-    bench.change(agent(1), |view| view.record.health = Some(Health::default()));
+    bench.change(agent(1), |view| view.record.health = Some(Box::default()));
     advance_clock(Duration::from_secs(6)).await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status"], "it is under way");
     bench.server.delete("telemetry", &agent(1).to_string());
@@ -153,7 +153,7 @@ async fn object_is_created_again_after_its_patch_returns_not_found() {
     bench.wait_until_written().await;
     bench.server.requests();
     bench.server.delete("telemetry", &agent(1).to_string());
-    bench.change(agent(1), |view| view.record.health = Some(Health::default()));
+    bench.change(agent(1), |view| view.record.health = Some(Box::default()));
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status", "POST telemetry", "PATCH telemetry status"]);
 }

@@ -30,7 +30,7 @@ async fn burst_of_changes_causes_one_patch_with_the_latest_state() {
     bench.server.requests();
     advance_clock(Duration::from_secs(60)).await;
     for number in 0..10 {
-        bench.change(agent(1), |view| view.record.health = Some(unhealthy(&number.to_string())));
+        bench.change(agent(1), |view| view.record.health = Some(Box::new(unhealthy(&number.to_string()))));
         advance_clock(Duration::from_millis(40)).await;
     }
     bench.wait_until_written().await;
@@ -73,7 +73,7 @@ async fn changed_condition_is_written_within_2_seconds() {
     let bench = TestWriter::empty();
     for number in 0..200 {
         let healthy = number % 2 == 0;
-        bench.change(agent(1), |view| view.record.health = Some(Health { healthy, ..Health::default() }));
+        bench.change(agent(1), |view| view.record.health = Some(Box::new(Health { healthy, ..Health::default() })));
         advance_clock(Duration::from_secs(2)).await;
         let conditions = bench.status("telemetry", agent(1)).conditions;
         let shown = find(&conditions, ConditionType::Healthy).expect("the condition").status.clone();
@@ -84,15 +84,15 @@ async fn changed_condition_is_written_within_2_seconds() {
 #[tokio::test(start_paused = true)]
 async fn changing_texts_are_written_every_30_seconds_or_with_a_condition() {
     let bench = TestWriter::empty();
-    bench.change(agent(1), |view| view.record.health = Some(unhealthy("0")));
+    bench.change(agent(1), |view| view.record.health = Some(Box::new(unhealthy("0"))));
     bench.wait_until_written().await;
     bench.server.requests();
     for number in 1..=59 {
-        bench.change(agent(1), |view| view.record.health = Some(unhealthy(&number.to_string())));
+        bench.change(agent(1), |view| view.record.health = Some(Box::new(unhealthy(&number.to_string()))));
         advance_clock(Duration::from_secs(1)).await;
     }
     assert_eq!(bench.server.requests(), ["PATCH telemetry status"], "after 30 s");
-    bench.change(agent(1), |view| view.record.health = Some(Health { healthy: true, ..unhealthy("60") }));
+    bench.change(agent(1), |view| view.record.health = Some(Box::new(Health { healthy: true, ..unhealthy("60") })));
     advance_clock(Duration::from_secs(2)).await;
     assert_eq!(bench.status("telemetry", agent(1)).health.expect("health").last_error, "60");
     advance_clock(Duration::from_secs(60)).await;
@@ -107,7 +107,7 @@ async fn retry_after_is_honoured_and_nothing_is_lost() {
     advance_clock(Duration::from_secs(10)).await;
     bench.server.times();
     bench.server.fail_next(Fault::Refuse { code: 429, reason: "TooManyRequests", retry_after: 7 });
-    bench.change(agent(1), |view| view.record.health = Some(unhealthy("x")));
+    bench.change(agent(1), |view| view.record.health = Some(Box::new(unhealthy("x"))));
     bench.wait_until_written().await;
     let times = bench.server.times();
     assert_eq!(times.len(), 2, "no look-up: a 429 has no effect");
@@ -141,7 +141,7 @@ async fn latest_status_is_written_immediately_after_an_outage() {
     bench.server.requests();
     for round in 0..3 {
         for number in 0..50 {
-            bench.change(agent(number), |view| view.record.health = Some(unhealthy(&round.to_string())));
+            bench.change(agent(number), |view| view.record.health = Some(Box::new(unhealthy(&round.to_string()))));
         }
         advance_clock(Duration::from_secs(15)).await;
     }

@@ -15,6 +15,7 @@ use opamp::{
     shares::ShareKey,
     time::Now,
 };
+use thin_vec::ThinVec;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
@@ -66,7 +67,7 @@ pub struct AgentState {
     /// Whether that client has passed the access check since the last change in the cluster.
     pub is_access_checked: bool,
     /// Other clients with this instance UID, one for each channel. One of them may turn out to be the agent.
-    pub candidates: Vec<AgentClient>,
+    pub candidates: ThinVec<AgentClient>,
     pub previous_uid: Option<Box<PreviousUid>>,
     /// The agent's object in the cache. While there are two objects, the one that will be kept.
     pub object: Option<Arc<AgentSummary>>,
@@ -126,7 +127,7 @@ impl AgentState {
             open_request: None,
             client: None,
             is_access_checked: false,
-            candidates: Vec::new(),
+            candidates: ThinVec::new(),
             previous_uid: None,
             object,
             next_command_at: None,

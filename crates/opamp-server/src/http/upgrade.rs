@@ -63,9 +63,10 @@ pub async fn serve_handshake<S: Stream>(
         return;
     }
     let mut state = Box::new(WebSocketState::new(Arc::clone(&shared), connection, unreported, now()));
+    state.open = Some((open, shared.metrics.count_connection(ConnectionTransport::WebSocket)));
     state.receive_bytes(&early, now());
     // In its own task, which needs a third of the memory of this one.
-    shared.tasks.spawn(websocket::serve(stream, state, open));
+    shared.tasks.spawn(websocket::serve(websocket::WebSocket { stream, state }));
 }
 
 /// Admits a client that may open a WebSocket, if the server has capacity (AUTH-02, THR-04). Returns the permits

@@ -17,4 +17,4 @@ mod protocol;
 mod socket;
 
 pub(super) use protocol::WebSocketState;
-pub(super) use socket::serve;
+pub(super) use socket::{WebSocket, serve};

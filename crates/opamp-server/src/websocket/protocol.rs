@@ -9,6 +9,7 @@ use opamp::{
     time::{Now, TokenBucket},
     violation::{Violation, ViolationCounter},
 };
+use thin_vec::ThinVec;
 
 use super::{
     decoder::{Decoder, Event, read_short_message},
@@ -20,6 +21,7 @@ use crate::{
     connection_limiter::SharePermit,
     limits::message_cost,
     listener_state::ListenerState,
+    metrics::GaugeGuard,
 };
 
 /// Frames that may wait to be written before the server stops reading: it does no work for a peer that does not read.
@@ -36,18 +38,20 @@ const REQUESTED_PING: &[u8] = b"alive?";
 pub struct WebSocketState {
     pub(super) shared: Arc<ListenerState>,
     pub(super) connection: Arc<Connection>,
+    /// Counts the WebSocket as open, in the limit and in the metrics. The closing handshake takes it over.
+    pub open: Option<(SharePermit, GaugeGuard)>,
     /// Exists only while a frame or a message is incomplete.
     decoder: Option<Box<Decoder>>,
     /// Received bytes that the server decodes when the connection is no longer paused; at most one read.
-    unread: Vec<u8>,
+    unread: ThinVec<u8>,
     outgoing: VecDeque<Outgoing>,
     bucket: TokenBucket,
-    violations: ViolationCounter,
+    violations: Option<Box<ViolationCounter>>,
     /// The server handles no message before this time.
     paused_until: Option<Instant>,
     /// When the unfinished frame or message started.
     message_started_at: Option<Instant>,
-    unreported: Option<(SharePermit, Instant)>,
+    unreported: Option<Box<(SharePermit, Instant)>>,
     last_received: Instant,
     ping_sent_at: Option<Instant>,
     /// The server waits for the answer to a ping that [`Connection::ping`] requested. The answer also applies to all
@@ -77,14 +81,15 @@ impl WebSocketState {
     /// Creates the state of a new WebSocket that has not reported yet.
     pub fn new(shared: Arc<ListenerState>, connection: Arc<Connection>, unreported: SharePermit, now: Now) -> Self {
         Self {
+            open: None,
             decoder: None,
-            unread: Vec::new(),
+            unread: ThinVec::new(),
             outgoing: VecDeque::new(),
             bucket: TokenBucket::default(),
-            violations: ViolationCounter::default(),
+            violations: None,
             paused_until: None,
             message_started_at: None,
-            unreported: Some((unreported, now.instant + shared.limits.report_timeout)),
+            unreported: Some(Box::new((unreported, now.instant + shared.limits.report_timeout))),
             last_received: now.instant,
             ping_sent_at: None,
             awaits_pong: false,
@@ -155,7 +160,7 @@ impl WebSocketState {
             return;
         }
         let unread = std::mem::take(&mut self.unread);
-        self.unread = self.decode(&unread, now).to_vec();
+        self.unread = self.decode(&unread, now).into();
     }
 
     /// Ends the WebSocket, unless it has already ended.
@@ -180,7 +185,7 @@ impl WebSocketState {
 
     /// Returns when [`Self::expire`] must be called next.
     pub fn deadline(&self) -> Option<Instant> {
-        let reported = self.unreported.as_ref().map(|(_, until)| *until);
+        let reported = self.unreported.as_deref().map(|(_, until)| *until);
         [self.paused_until, reported, self.ping_deadline(), self.stall_deadline(), self.closes_at]
             .into_iter()
             .flatten()
@@ -193,7 +198,7 @@ impl WebSocketState {
         if passed(self.closes_at) {
             self.close(WebSocketClosure::ByServer(CloseReason::Draining));
         }
-        if passed(self.unreported.as_ref().map(|(_, until)| *until)) {
+        if passed(self.unreported.as_deref().map(|(_, until)| *until)) {
             self.close(WebSocketClosure::ByServer(CloseReason::NeverReported));
         }
         if passed(self.stall_deadline()) {
@@ -279,7 +284,7 @@ impl WebSocketState {
         }
         if let Some(violation) = violation {
             self.shared.metrics.record_violation(violation.rule());
-            if self.violations.record(now.instant) {
+            if self.violations.get_or_insert_default().record(now.instant) {
                 self.close(WebSocketClosure::ByServer(CloseReason::MalformedMessages));
             }
         }

@@ -11,10 +11,12 @@ use std::{
 };
 
 use bytes::Buf;
+use pin_project_lite::pin_project;
 use tokio::{
     io::{AsyncWriteExt, ReadBuf},
     time::{Sleep, sleep_until, timeout},
 };
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::{
     encoder::Outgoing,
@@ -22,8 +24,7 @@ use super::{
 };
 use crate::{
     clock::now,
-    connection::{CloseReason, Connection, ConnectionTransport},
-    connection_limiter::SharePermit,
+    connection::{CloseReason, Connection},
     listener_state::ListenerState,
     stream::{Stream, linger},
 };
@@ -31,27 +32,58 @@ use crate::{
 /// Maximum number of bytes per read, which are stored on the stack: one TLS record.
 const READ_BYTES: usize = 16 << 10;
 
+/// An open WebSocket.
+pub struct WebSocket<S> {
+    pub stream: S,
+    pub state: Box<WebSocketState>,
+}
+
 /// Serves a WebSocket until it ends.
 ///
-/// State that an idle connection does not need is boxed.
+/// tokio allocates tasks in steps of 128 bytes, and this one just fits into three. State that an idle connection does
+/// not need is boxed.
 #[expect(clippy::manual_async_fn, reason = "an `async fn` would reserve memory for its arguments twice")]
-pub fn serve<S: Stream>(
-    mut stream: S,
-    mut state: Box<WebSocketState>,
-    permit: SharePermit,
-) -> impl Future<Output = ()> {
+pub fn serve<S: Stream>(mut socket: WebSocket<S>) -> impl Future<Output = ()> {
     async move {
-        let shared = Arc::clone(&state.shared);
-        let _open = shared.metrics.count_connection(ConnectionTransport::WebSocket);
-        let closure = run(&mut stream, &mut state, &shared).await;
-        Box::pin(end(stream, state, closure, &shared)).await;
-        drop(permit);
+        let closure = {
+            // These futures outlive each message, so a heartbeat resets no timer.
+            let mut timers = pin!(WebSocketTimers {
+                drain_started: socket.state.shared.drain.started(),
+                deadline: sleep_until(now().instant.into()),
+            });
+            loop {
+                if socket.state.has_outgoing()
+                    && let Err(closure) = Box::pin(flush(&mut socket)).await
+                {
+                    break closure;
+                }
+                if let Some(closure) = socket.state.closure {
+                    break closure;
+                }
+                if let Err(error) = next_event(&mut socket, timers.as_mut()).await {
+                    tracing::debug!(remote = %socket.state.connection.remote, %error, "WebSocket connection failed");
+                    socket.state.close(WebSocketClosure::Lost);
+                }
+            }
+        };
+        Box::pin(end(socket, closure)).await;
+    }
+}
+
+pin_project! {
+    /// What a WebSocket waits for, besides bytes and signals.
+    struct WebSocketTimers {
+        #[pin]
+        drain_started: WaitForCancellationFutureOwned,
+        #[pin]
+        deadline: Sleep,
     }
 }
 
 /// Ends a WebSocket: disconnects its agents, then does the closing handshake (RFC 6455 §7.1, CONN-04, CONN-05).
-async fn end<S: Stream>(mut stream: S, state: Box<WebSocketState>, closure: WebSocketClosure, shared: &ListenerState) {
-    let remote = state.connection.remote;
+async fn end<S: Stream>(WebSocket { mut stream, mut state }: WebSocket<S>, closure: WebSocketClosure) {
+    let (shared, remote) = (&Arc::clone(&state.shared), state.connection.remote);
+    let _open = state.open.take();
     drop(state);
     let (cause, frame) = match closure {
         WebSocketClosure::ByServer(reason) => (reason.description().1, Some(Outgoing::Close(reason))),
@@ -72,44 +104,32 @@ async fn end<S: Stream>(mut stream: S, state: Box<WebSocketState>, closure: WebS
     }
 }
 
-async fn run<S: Stream>(stream: &mut S, state: &mut WebSocketState, shared: &ListenerState) -> WebSocketClosure {
-    // These futures outlive each message, so a heartbeat resets no timer.
-    let mut drain_started = pin!(shared.drain.started());
-    let mut timer = pin!(sleep_until(now().instant.into()));
-    loop {
-        if state.has_outgoing()
-            && let Err(closure) = Box::pin(flush(stream, state, shared)).await
-        {
-            return closure;
+/// Waits for bytes, a signal or a timer, and handles what comes first.
+fn next_event<S: Stream>(
+    socket: &mut WebSocket<S>,
+    mut timers: Pin<&mut WebSocketTimers>,
+) -> impl Future<Output = io::Result<()>> {
+    let mut was_polled = false;
+    poll_fn(move |context| {
+        let (WebSocket { stream, state }, timers) = (&mut *socket, timers.as_mut().project());
+        // Usually the task wakes up because bytes have arrived. Directly after an event, it polls the other sources
+        // first, so that a client that never pauses cannot delay them.
+        let reads_first = mem::replace(&mut was_polled, true);
+        if reads_first && let Poll::Ready(read) = poll_receive(stream, state, context) {
+            return Poll::Ready(read);
         }
-        if let Some(closure) = state.closure {
-            return closure;
+        state.connection.register(context.waker());
+        if state.connection.is_signalled() {
+            state.handle_signals(now());
+        } else if state.closes_at.is_none() && timers.drain_started.poll(context).is_ready() {
+            state.closes_at = Some(state.shared.drain.closing_time(now().instant));
+        } else if poll_deadline(timers.deadline, state.deadline(), context).is_ready() {
+            state.expire(now());
+        } else {
+            return if reads_first { Poll::Pending } else { poll_receive(stream, state, context) };
         }
-        let mut was_polled = false;
-        let event = poll_fn(|context| {
-            // Usually the task wakes up because bytes have arrived. Directly after an event, it polls the other sources
-            // first, so that a client that never pauses cannot delay them.
-            let reads_first = mem::replace(&mut was_polled, true);
-            if reads_first && let Poll::Ready(read) = poll_receive(stream, state, context) {
-                return Poll::Ready(read);
-            }
-            state.connection.register(context.waker());
-            if state.connection.is_signalled() {
-                state.handle_signals(now());
-            } else if state.closes_at.is_none() && drain_started.as_mut().poll(context).is_ready() {
-                state.closes_at = Some(shared.drain.closing_time(now().instant));
-            } else if poll_deadline(timer.as_mut(), state.deadline(), context).is_ready() {
-                state.expire(now());
-            } else {
-                return if reads_first { Poll::Pending } else { poll_receive(stream, state, context) };
-            }
-            Poll::Ready(Ok(()))
-        });
-        if let Err(error) = event.await {
-            tracing::debug!(remote = %state.connection.remote, %error, "WebSocket connection failed");
-            state.close(WebSocketClosure::Lost);
-        }
-    }
+        Poll::Ready(Ok(()))
+    })
 }
 
 /// Waits for the deadline. Most deadlines move with every message, so the timer is reset only when it fires too early,
@@ -168,11 +188,8 @@ fn write_now<'f, S: Stream>(
 }
 
 /// Writes all queued frames, and the replies to messages that were deferred in the meantime.
-async fn flush<S: Stream>(
-    stream: &mut S,
-    state: &mut WebSocketState,
-    shared: &ListenerState,
-) -> Result<(), WebSocketClosure> {
+async fn flush<S: Stream>(WebSocket { stream, state }: &mut WebSocket<S>) -> Result<(), WebSocketClosure> {
+    let shared = &Arc::clone(&state.shared);
     let mut overdue = pin!(close_timeout(Arc::clone(&state.connection), shared));
     while let Some(outgoing) = state.next_outgoing() {
         tokio::select! {
@@ -221,5 +238,21 @@ async fn write<S: Stream>(stream: &mut S, outgoing: Outgoing, shared: &ListenerS
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(WebSocketClosure::Lost),
         Err(_) => Err(WebSocketClosure::Aborted(CloseReason::WriteTimeout)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    /// tokio adds 104 bytes, the task tracker 8.
+    #[test]
+    fn task_of_a_websocket_fits_into_384_bytes() {
+        fn size<F>(_: fn(WebSocket<TcpStream>) -> F) -> usize {
+            size_of::<F>()
+        }
+        assert!(size(serve) + 112 <= 384, "{} bytes", size(serve));
     }
 }

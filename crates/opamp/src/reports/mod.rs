@@ -30,7 +30,7 @@ pub struct AgentRecord {
     /// The agent's capabilities.
     pub capabilities: CapabilitySet,
     /// The agent's health.
-    pub health: Option<Health>,
+    pub health: Option<Box<Health>>,
     /// The status of each kind of offer.
     pub offers: PerKind<OfferStatus>,
     /// The status of each package. `None` until the server knows them.

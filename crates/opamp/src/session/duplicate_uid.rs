@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use thin_vec::ThinVec;
+
 use super::{presence::RemoteAddress, sequence::MessageKey};
 use crate::{InstanceUid, channel::Channel};
 
@@ -45,7 +47,7 @@ pub(super) enum CandidateStatus {
 
 /// All candidates for one instance UID. There are usually few.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DuplicateCandidates(Vec<DuplicateCandidate>);
+pub(super) struct DuplicateCandidates(ThinVec<DuplicateCandidate>);
 
 impl DuplicateCandidates {
     /// Finds the candidate that sent a message, and updates it.

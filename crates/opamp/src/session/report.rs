@@ -52,7 +52,7 @@ impl Session {
                 (false, true) => Changed::Connection,
                 (true, true) | (false, false) => Changed::Details,
             };
-            set(&mut record.health, Some(reports::health(health)), changed, effects);
+            set(&mut record.health, Some(Box::new(reports::health(health))), changed, effects);
         }
         if let Some(config) = message.effective_config {
             let text = EffectiveConfigText { files: config.config_map.unwrap_or_default().config_map };

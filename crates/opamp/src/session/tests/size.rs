@@ -16,11 +16,16 @@ fn map(map: &AttributeMap) -> usize {
 fn heap(session: &Session) -> usize {
     let record = session.record();
     let description = record.description.as_ref().unwrap();
-    let health = record.health.as_ref().unwrap();
+    let health = record.health.as_deref().unwrap();
     let report = record.offers[OfferKind::RemoteConfig].report.as_deref().unwrap();
     let texts = [health.status.len(), health.last_error.capacity(), report.hash.capacity(), report.error.capacity()];
     let texts: usize = texts.into_iter().filter(|capacity| *capacity > 0).map(|capacity| capacity + OVERHEAD).sum();
-    map(&description.identifying) + map(&description.non_identifying) + texts + size_of_val(report) + OVERHEAD
+    map(&description.identifying)
+        + map(&description.non_identifying)
+        + texts
+        + size_of_val(report)
+        + size_of_val(health)
+        + 2 * OVERHEAD
 }
 
 #[test]
