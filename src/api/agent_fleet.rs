@@ -223,7 +223,8 @@ pub struct Retention {
     /// `1h30m`; at least `10s`. `Never` keeps the object. If the agent returns
     /// after the deletion, it gets a new object.
     /// Unless the value is `Never`, the operator deletes an Agent within
-    /// minutes after the pod in its `status.connection.pod` is gone.
+    /// minutes after the pod in its `status.connection.pod` is gone, if it
+    /// manages the pod's namespace. It keeps Agents that have `spec.access`.
     /// Default: `24h`.
     #[serde(default = "default_disconnected_for")]
     #[schemars(length(min = 2, max = 32))]

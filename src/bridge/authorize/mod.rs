@@ -119,6 +119,10 @@ impl AuthorizationRequest<'_> {
         if self.has_valid_certificate() && !(is_holder && is_own) {
             return Err(UidConflict::CertificateInUse);
         }
+        // Another pod of the account must not take over while the agent reconnects with its first certificate.
+        if is_holder && !is_own && self.objects.iter().any(|it| it.pod().is_some() && it.connection_settings.is_some()) {
+            return Err(UidConflict::OtherIdentity);
+        }
         let client = EnrollingClient::from(self.principal);
         if is_holder || holder.is_none_or(|holder| holder.can_be_reenrolled_by(client, self.fleets)) {
             Ok(())

@@ -86,6 +86,18 @@ async fn other_tokens_of_the_account_cannot_replace_a_certificate() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn other_pod_cannot_take_the_uid_before_the_certificate_is_used() {
+    let (replica, mut agent) = (Replica::alone(fleets()), silent());
+    let socket = replica.open_by(&token_of_pod("first"));
+    socket.send_one(&agent.report());
+    replica.settled().await;
+    socket.send_message(&agent.goodbye());
+    socket.close();
+    let reply = replica.open_by(&token_of_pod("second")).send_one(&agent.report());
+    assert_eq!((new_uid(&reply).is_some(), settings(&reply)), (true, None));
+}
+
+#[tokio::test(start_paused = true)]
 async fn empty_health_after_new_settings_keeps_the_previous_health() {
     let (replica, mut agent, _socket) = enrolled().await;
     assert_eq!(replica.condition(agent.uid, ConditionType::Healthy), "True, ReportedHealthy");
