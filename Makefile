@@ -6,8 +6,8 @@ SHELL := bash
 MAKEFLAGS += --no-print-directory
 
 CARGO ?= cargo
-RELEASE := $(or $(CARGO_TARGET_DIR),target)/release
-# The one binary of the image, the end-to-end tests and the demo.
+TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
+# The one binary of the image and the end-to-end tests.
 OPERATOR := $(CURDIR)/dist/opamp-operator
 
 .PHONY: help
@@ -31,9 +31,9 @@ plugin: ## Build kubectl-opamp without optimisation, for the tests
 .PHONY: dist
 dist: ## Build the static release binary dist/opamp-operator (OPAMP_OPERATOR_BIN=file: use this one)
 ifndef OPAMP_OPERATOR_BIN
-	$(CARGO) rustc --release --locked --bin opamp-operator -- -C target-feature=+crt-static
+	$(CARGO) rustc --profile dist --locked --bin opamp-operator -- -C target-feature=+crt-static
 endif
-	install -D '$(or $(OPAMP_OPERATOR_BIN),$(RELEASE)/opamp-operator)' '$(OPERATOR)'
+	install -D '$(or $(OPAMP_OPERATOR_BIN),$(TARGET_DIR)/dist/opamp-operator)' '$(OPERATOR)'
 
 .PHONY: image
 image: dist ## Build the image dist/image.tar with buildah; check its size, and that a second build is identical
@@ -107,9 +107,9 @@ e2e: controlplane dist plugin ## Run end-to-end tests with real agents, about 15
 	  OPAMP_OPERATOR_BIN='$(OPERATOR)' cargo test --locked --workspace --test e2e -- --nocapture --test-threads 200 $(TEST)
 
 .PHONY: bench
-bench: controlplane dist ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, seven minutes)
+bench: controlplane dist ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, five minutes)
 	cargo build --locked --release -p opamp-bench
-	OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(RELEASE))/' tests/bench/run.sh
+	OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(TARGET_DIR)/release)/' tests/bench/run.sh
 	$(MAKE) e2e TEST=memory::websocket_agent
 
 .PHONY: deny

@@ -17,7 +17,8 @@ if [ ! -e "$tools/complete" ]; then
     echo "conda-forge is not available. Building the tools from source takes about 20 minutes longer."
     GOBIN=$tools/bin go install helm.sh/helm/v4/cmd/helm@v$helm
     GOBIN=$tools/bin go install github.com/rhysd/actionlint/cmd/actionlint@v$actionlint
+  else
+    touch "$tools/complete"
   fi
-  touch "$tools/complete"
 fi
 export PATH=$tools/bin:$PATH KUBEBUILDER_ASSETS=${KUBEBUILDER_ASSETS:-$tools/bin}

@@ -32,6 +32,8 @@ if [ "${1:-}" != demo ]; then
     need kind "https://kind.sigs.k8s.io"
   else
     PATH=$PATH:/usr/sbin
+    [ "$EUID" = 0 ] && grep -q '^[1-9]' /proc/self/cgroup ||
+      lacks kind "the local node needs root and cgroup v1; run: kind create cluster --name opamp && make test KIND=opamp"
     for tool in containerd runc iptables ip:iproute2 dnsmasq:dnsmasq-base busybox:busybox-static /usr/lib/cni/bridge:containernetworking-plugins; do
       need "${tool%:*}" "apt-get install ${tool#*:}, or use a kind cluster with KIND=name"
     done

@@ -38,8 +38,8 @@ YAML
 # Starts both servers on core 0 and the agents of both on core 1.
 measure() { # name, agents, transport, flag of the operator…
   local name=$1 agents=$2 transport=$3 ca=() port=$((20000 + RANDOM % 9000))
-  # The memory of an agent includes the copies of its object, so the operator gets time to write all objects.
-  local idle=$((10 + agents / 100))
+  # The agents send no description, so only 500 of them get an Agent object. The operator gets time to write these.
+  local idle=20
   shift 3
   start_cluster
   taskset -c 0 "$BENCH_BIN/echo" 127.0.0.1:$port &

@@ -27,10 +27,9 @@ operator() {
   done
   touch dist/opamp-operator
   cmp "$work/first.tar" dist/image.tar || fail "two builds of the image differ"
-  # The limit applies to what a registry stores and a node downloads.
-  size=$(gzip -c dist/image.tar | wc -c)
-  [ "$size" -lt 20000000 ] || fail "the compressed image has $size bytes, the limit is 20 MB"
-  echo "dist/image.tar: $name, $(stat -c %s dist/image.tar) bytes, $size compressed"
+  size=$(stat -c %s dist/image.tar)
+  [ "$size" -lt 20000000 ] || fail "the image has $size bytes, the limit is 20 MB"
+  echo "dist/image.tar: $name, $size bytes, $(gzip -c dist/image.tar | wc -c) compressed"
 }
 
 tests() { # folder

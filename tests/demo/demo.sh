@@ -156,8 +156,8 @@ build() {
   if [ -z "$operator" ] && ! download_operator; then
     echo "   No release binary is available for this checkout. The first build takes some minutes."
     command -v cargo > /dev/null || fail "cargo is missing: install rustup from https://rustup.rs, and a C compiler"
-    make --silent dist
-    operator=dist/opamp-operator
+    cargo build --release --locked
+    operator=${CARGO_TARGET_DIR:-target}/release/opamp-operator
   fi
   local exports
   exports=$(tests/e2e/clients.sh agents)
