@@ -75,6 +75,14 @@ export PROPTEST_RNG_SEED ?= 20261129
 unit: ## Run unit and property tests
 	cargo test --locked --workspace --lib --bins
 
+# The copy of Cargo.lock selects the operator's versions of all dependencies.
+.PHONY: fuzz
+fuzz: ## Run one fuzz target, guided by coverage (TARGET=name, FUZZ_SECONDS=600; needs cargo-fuzz)
+	mkdir -p fuzz/target/corpus/$(or $(TARGET),$(error set TARGET to one of: $(notdir $(wildcard fuzz/corpus/*))))
+	cp Cargo.lock fuzz/
+	cargo fuzz run --sanitizer none $(TARGET) fuzz/target/corpus/$(TARGET) fuzz/corpus/$(TARGET) -- \
+	  -timeout=10 -max_total_time=$(or $(FUZZ_SECONDS),600)
+
 .PHONY: doc
 doc: ## Build the documentation of the code; a warning is an error
 	RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps --document-private-items

@@ -30,6 +30,8 @@ mod controllers;
 mod custom_messages;
 mod effective_configs;
 pub mod fleets;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 pub mod kubernetes;
 mod log_limiter;
 pub mod probe;

@@ -10,7 +10,7 @@ use crate::authentication::principal::SecretDigest;
 pub(super) const MAX_HEADER_LENGTH: usize = 8 << 10;
 
 /// A credential as the client sends it. Has no `Debug`, because it is a secret.
-pub(super) enum PresentedCredential<'a> {
+pub(crate) enum PresentedCredential<'a> {
     /// `Bearer` (RFC 6750).
     Token(&'a str),
     /// `Basic` (RFC 7617): user and password, separated by a colon, in Base64.
@@ -35,7 +35,7 @@ const EMPTY_HEADERS: [&str; 4] = ["", "Bearer", "Basic", "Basic Og=="];
 
 /// Returns the credential of a request, or `None` if the header is missing or empty. A second header is an error: two
 /// readers of the same request could each use a different one.
-pub(super) fn read_credential(headers: &HeaderMap) -> Result<Option<PresentedCredential<'_>>, AuthenticationError> {
+pub(crate) fn read_credential(headers: &HeaderMap) -> Result<Option<PresentedCredential<'_>>, AuthenticationError> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() || value.len() > MAX_HEADER_LENGTH {

@@ -8,7 +8,7 @@ use crate::{api::identity::Identity, certificates::client_verifier::ClientCertif
 /// Why authentication failed. The audit log contains the name of the variant. The client does not learn it, because it
 /// would help an attacker to find out which part of a guess was right.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, strum::IntoStaticStr)]
-pub(super) enum AuthenticationError {
+pub(crate) enum AuthenticationError {
     /// The request has no credential, and no fleet admits agents without one.
     NoCredential,
     /// Like [`Self::NoCredential`], but the request has an empty `Authorization` header. Usually a variable is not set.

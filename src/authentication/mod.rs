@@ -30,7 +30,7 @@
 
 pub mod audit;
 mod authenticator;
-mod authorization_header;
+pub(crate) mod authorization_header;
 mod client_ca;
 mod error;
 mod failure_limiter;
@@ -40,7 +40,7 @@ pub mod principal;
 mod refusal;
 mod secret_watcher;
 pub(crate) mod senders;
-mod service_account;
+pub(crate) mod service_account;
 mod static_credentials;
 mod tls;
 

@@ -226,7 +226,7 @@ const MAX_AUDIENCES: usize = 32;
 
 /// The claims of a token that the operator uses. They are not verified, and only show which tokens need no review.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) struct Claims {
+pub(crate) struct Claims {
     /// The ServiceAccount, as [`Identity::ServiceAccount`].
     pub account: Identity,
     /// The audiences that are meant for this kind of operator. Has at least one entry.
@@ -250,7 +250,7 @@ pub(super) fn looks_like_jwt(token: &str) -> bool {
 
 impl Claims {
     /// Reads the claims of a token. Fails if it cannot be a token of a ServiceAccount for this kind of operator.
-    pub(super) fn read(token: &str) -> Result<Self, AuthenticationError> {
+    pub(crate) fn read(token: &str) -> Result<Self, AuthenticationError> {
         let payload = token.split('.').nth(1).unwrap_or_default();
         let json = URL_SAFE_NO_PAD.decode(payload).map_err(|_| AuthenticationError::Malformed)?;
         let claims: JwtClaimsSet = serde_json::from_slice(&json).map_err(|_| AuthenticationError::Malformed)?;

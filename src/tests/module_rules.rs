@@ -55,7 +55,7 @@ fn modules_use_only_their_allowed_dependencies() {
     for entry in fs::read_dir(&source).unwrap() {
         let path = entry.unwrap().path();
         let module = path.file_stem().unwrap().to_string_lossy().into_owned();
-        if ["lib", "main", "run", "command_line", "tests"].contains(&module.as_str()) {
+        if ["lib", "main", "run", "command_line", "fuzz", "tests"].contains(&module.as_str()) {
             continue;
         }
         let Some((_, allowed)) = ALLOWED.iter().find(|(name, _)| *name == module) else {

@@ -23,6 +23,8 @@ mod connection_limiter;
 mod drain;
 mod endpoint;
 mod file_descriptors;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod http;
 mod limits;
 mod listener;

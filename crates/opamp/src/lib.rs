@@ -6,6 +6,8 @@
 pub mod capabilities;
 mod channel;
 pub mod frame;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 pub mod heartbeat;
 pub mod inbound;
 pub mod instance_uid;

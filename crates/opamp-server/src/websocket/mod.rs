@@ -10,7 +10,7 @@
 //!
 //! An idle connection needs no buffer: the server reads bytes onto the stack, and stores only unfinished messages.
 
-mod decoder;
+pub(super) mod decoder;
 mod encoder;
 pub(super) mod handshake;
 mod protocol;
