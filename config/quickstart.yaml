@@ -69,6 +69,7 @@ data:
     capabilities:
       accepts_remote_config: true
       reports_remote_config: true    # from supervisor 0.161 on, leave this line out
+      reports_available_components: true
       accepts_opamp_connection_settings: true
     agent:
       executable: /otelcol-contrib

@@ -760,7 +760,8 @@ spec:
                       `1h30m`; at least `10s`. `Never` keeps the object. If the agent returns
                       after the deletion, it gets a new object.
                       Unless the value is `Never`, the operator deletes an Agent within
-                      minutes after the pod in its `status.connection.pod` is gone.
+                      minutes after the pod in its `status.connection.pod` is gone, if it
+                      manages the pod's namespace. It keeps Agents that have `spec.access`.
                       Default: `24h`.
                     maxLength: 32
                     minLength: 2

@@ -360,7 +360,11 @@ mod tests {
             ),
             (None, &[], (AgentReason::HealthUnsupported, "the agent does not report its health")),
         ] {
-            let record = AgentRecord { health, capabilities: capabilities(bits), ..AgentRecord::default() };
+            let record = AgentRecord {
+                health: health.map(Box::new),
+                capabilities: capabilities(bits),
+                ..AgentRecord::default()
+            };
             assert_eq!(reason(&healthy(&record, &[])), expected);
         }
     }

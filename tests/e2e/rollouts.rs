@@ -126,11 +126,13 @@ async fn decisions_until_rollback(scenario: &Scenario, since: &Value) -> usize {
     states.iter().filter(|state| state["phase"] != "Completed").count()
 }
 
-/// Twenty fleets run side by side. The leader reconciles five at a time, so each kill finds them in different states.
+/// Twenty fleets of 100 agents run side by side. The leader reconciles five at a time, so each kill finds them in
+/// different states.
 #[tokio::test(flavor = "multi_thread")]
 async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_each_step() {
-    let scenario = Scenario::begin("killed").await;
-    let mut replicas = vec![scenario.replica("replica-0", &[]).await];
+    let scenario = Scenario::begin_measuring("killed").await;
+    let flags = ["--write-burst", "20000"];
+    let mut replicas = vec![scenario.replica("replica-0", &flags).await];
     let names: Vec<_> = (0..20).map(|number| format!("run-{number}")).collect();
     let steps = ["60%", "80%", "100%"].map(|agents| json!({"agents": agents, "soak": "10s"}));
     let run = |name: &String| {
@@ -139,18 +141,18 @@ async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_e
     offer(&scenario, "version: first");
     scenario.apply(&names.iter().map(run).collect::<Vec<_>>());
     reason(&scenario, "Completed").await;
-    replicas.push(scenario.replica("replica-1", &[]).await);
+    replicas.push(scenario.replica("replica-1", &flags).await);
     let swarms = ["bad", "nothing"].map(|refused| {
-        let swarm = agents(60, "edge").seed(refused).with("-refuse", refused).attribute("run", &names.join("|"));
-        swarm.start(&replicas[1].websocket())
+        let swarm = agents(1_000, "edge").seed(refused).with("-refuse", refused).attribute("run", &names.join("|"));
+        swarm.with("-start-rate", "200").start(&replicas[1].websocket())
     });
-    join_all(names.iter().map(|name| scenario.fleet_counts(name, &[("upToDate", 6)], TIMEOUT))).await;
+    join_all(names.iter().map(|name| scenario.fleet_counts(name, &[("upToDate", 100)], TIMEOUT))).await;
 
     offer(&scenario, "version: bad");
     kill_leader_at("1/3", &scenario, &mut replicas).await;
     reason(&scenario, "RolledBack").await;
-    join_all(names.iter().map(|name| scenario.fleet_counts(name, &[("upToDate", 6)], TIMEOUT))).await;
-    assert_eq!(offers(&swarms).await, 20 * (6 + 2 * 4), "four of six agents got it, and then the previous revision");
+    join_all(names.iter().map(|name| scenario.fleet_counts(name, &[("upToDate", 100)], TIMEOUT))).await;
+    assert_eq!(offers(&swarms).await, 20 * (100 + 2 * 60), "60 of 100 agents got it, and then the previous revision");
 
     offer(&scenario, "version: second");
     reason(&scenario, "RollingOut").await;
@@ -159,7 +161,7 @@ async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_e
     }
     reason(&scenario, "Completed").await;
     join_all(swarms.iter().map(|swarm| swarm.all(Reached::running("second"), MINUTE))).await;
-    assert_eq!(offers(&swarms).await, 20 * (6 + 2 * 4 + 6));
+    assert_eq!(offers(&swarms).await, 20 * (100 + 2 * 60 + 100));
 }
 
 /// Kills the leader as soon as a fleet is at this step, and starts the replica again.

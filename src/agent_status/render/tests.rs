@@ -49,6 +49,7 @@ fn fully_reported() -> AgentView {
         last_error: "rpc error: code = Unavailable".into(),
         attributes: None,
     };
+    let failed = FailedOffer { hash: offered().as_bytes().to_vec(), error: "bad".into(), at: MORNING };
     view.record = AgentRecord {
         capabilities: capabilities(&[
             Capability::ReportsStatus,
@@ -67,14 +68,7 @@ fn fully_reported() -> AgentView {
         })),
         offers: PerKind::default().with(
             OfferKind::RemoteConfig,
-            OfferStatus {
-                report: Some(Box::new(report(OfferState::Failed))),
-                failed: Some(Box::new(FailedOffer {
-                    hash: offered().as_bytes().to_vec(),
-                    error: "bad".into(),
-                    at: MORNING,
-                })),
-            },
+            OfferStatus { report: Some(Box::new(report(OfferState::Failed))), failed: Some(Box::new(failed)) },
         ),
         effective_config: Some(EffectiveConfigSummary { hash: [7; 32], size: 5_120, roles: None }.into()),
         packages: None,

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use opamp::reports::Health;
 use serde_json::json;
 
 use super::{

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use opamp::{
-    offers::{FailedOffer, OfferKind},
-    reports::Health,
-};
+use opamp::offers::{FailedOffer, OfferKind};
 use serde_json::json;
 
 use super::{
