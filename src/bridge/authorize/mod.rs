@@ -120,8 +120,7 @@ impl AuthorizationRequest<'_> {
             return Err(UidConflict::CertificateInUse);
         }
         // Another pod of the account must not take over while the agent reconnects with its first certificate.
-        if is_holder && !is_own && self.objects.iter().any(|it| it.pod().is_some() && it.connection_settings.is_some())
-        {
+        if is_holder && !is_own && self.objects.iter().any(|it| it.pod().is_some() && it.accepts_connection_settings) {
             return Err(UidConflict::OtherIdentity);
         }
         let client = EnrollingClient::from(self.principal);
