@@ -5,7 +5,7 @@ use std::{
     fmt,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     task::Waker,
@@ -13,6 +13,7 @@ use std::{
 
 use futures::task::AtomicWaker;
 use opamp::{session::ConnectionId, shares::ShareKey};
+use parking_lot::Mutex;
 
 use super::peer::Protection;
 
@@ -55,15 +56,11 @@ pub struct Connection {
     pub remote: SocketAddr,
     /// How the connection to the listener is protected.
     pub protection: Protection,
-    signals: ConnectionSignals,
-}
-
-#[derive(Debug, Default)]
-struct ConnectionSignals {
+    /// The task that handles the three signals below.
     task: AtomicWaker,
     wake: AtomicBool,
     ping: AtomicBool,
-    close: OnceLock<CloseReason>,
+    close: Mutex<Option<CloseReason>>,
 }
 
 impl Connection {
@@ -76,7 +73,8 @@ impl Connection {
         remote: SocketAddr,
         protection: Protection,
     ) -> Self {
-        Self { id, transport, client, remote, protection, signals: ConnectionSignals::default() }
+        let (task, wake, ping, close) = Default::default();
+        Self { id, transport, client, remote, protection, task, wake, ping, close }
     }
 
     /// Returns the client that [`super::Agents::authenticate`] returned. `None` if it has another type.
@@ -86,49 +84,47 @@ impl Connection {
 
     /// Makes the server call [`super::Agents::pending_messages`] soon.
     pub fn wake(&self) {
-        self.signals.wake.store(true, Ordering::Release);
-        self.signals.task.wake();
+        self.wake.store(true, Ordering::Release);
+        self.task.wake();
     }
 
     /// Sends a ping. The server passes the answer to [`super::Agents::pong`] (AMB-14).
     pub fn ping(&self) {
-        self.signals.ping.store(true, Ordering::Release);
-        self.signals.task.wake();
+        self.ping.store(true, Ordering::Release);
+        self.task.wake();
     }
 
     /// Closes the connection after the queued messages. The peer has [`super::Limits::close_timeout`] to read them. The
     /// reason of the first call applies.
     pub fn close(&self, reason: CloseReason) {
-        if self.signals.close.set(reason).is_ok() {
-            self.signals.task.wake();
-        }
+        self.close.lock().get_or_insert(reason);
+        self.task.wake();
     }
 
     /// Makes the next signal wake the task of the connection. Call it before checking for signals.
     pub(super) fn register(&self, task: &Waker) {
-        self.signals.task.register(task);
+        self.task.register(task);
     }
 
     /// Returns whether a call to [`Self::wake`], [`Self::ping`] or [`Self::close`] is pending.
     pub(super) fn is_signalled(&self) -> bool {
-        let ConnectionSignals { wake, ping, close, task: _ } = &self.signals;
-        wake.load(Ordering::Acquire) || ping.load(Ordering::Acquire) || close.get().is_some()
+        self.wake.load(Ordering::Acquire) || self.ping.load(Ordering::Acquire) || self.close_reason().is_some()
     }
 
     /// Returns whether [`Self::wake`] was called since the last check. The server uses this method, and so do tests
     /// without a server.
     pub fn take_wake(&self) -> bool {
-        self.signals.wake.swap(false, Ordering::AcqRel)
+        self.wake.swap(false, Ordering::AcqRel)
     }
 
     /// Returns whether [`Self::ping`] was called since the last check.
     pub fn take_ping(&self) -> bool {
-        self.signals.ping.swap(false, Ordering::AcqRel)
+        self.ping.swap(false, Ordering::AcqRel)
     }
 
     /// Returns the reason of [`Self::close`], if it was called.
     pub fn close_reason(&self) -> Option<CloseReason> {
-        self.signals.close.get().copied()
+        *self.close.lock()
     }
 }
 

@@ -40,8 +40,8 @@ pub struct WebSocketState {
     pub(super) connection: Arc<Connection>,
     /// Counts the WebSocket as open, in the limit and in the metrics. The closing handshake takes it over.
     pub open: Option<(SharePermit, GaugeGuard)>,
-    /// Exists only while a frame or a message is incomplete.
-    decoder: Option<Box<Decoder>>,
+    /// Exists only while a frame or a message is incomplete, with the time when it started.
+    decoder: Option<Box<(Decoder, Instant)>>,
     /// Received bytes that the server decodes when the connection is no longer paused; at most one read.
     unread: ThinVec<u8>,
     outgoing: VecDeque<Outgoing>,
@@ -49,8 +49,6 @@ pub struct WebSocketState {
     violations: Option<Box<ViolationCounter>>,
     /// The server handles no message before this time.
     paused_until: Option<Instant>,
-    /// When the unfinished frame or message started.
-    message_started_at: Option<Instant>,
     unreported: Option<Box<(SharePermit, Instant)>>,
     last_received: Instant,
     ping_sent_at: Option<Instant>,
@@ -88,7 +86,6 @@ impl WebSocketState {
             bucket: TokenBucket::default(),
             violations: None,
             paused_until: None,
-            message_started_at: None,
             unreported: Some(Box::new((unreported, now.instant + shared.limits.report_timeout))),
             last_received: now.instant,
             ping_sent_at: None,
@@ -221,8 +218,10 @@ impl WebSocketState {
     /// Decodes bytes until there are none left or the connection must pause. Returns the remaining bytes.
     fn decode<'a>(&mut self, mut bytes: &'a [u8], now: Now) -> &'a [u8] {
         let limit = self.shared.limits.message_bytes.saturating_add(LONGEST_HEADER);
-        let mut decoder =
-            self.decoder.take().map_or_else(|| Decoder::new(limit, &self.shared.message_memory), |it| *it);
+        let (mut decoder, mut started_at) = self
+            .decoder
+            .take()
+            .map_or_else(|| (Decoder::new(limit, &self.shared.message_memory), now.instant), |it| *it);
         while !bytes.is_empty() && self.is_ready() {
             match decoder.decode(&mut bytes) {
                 Ok(Some(event)) => self.handle_event(event, now),
@@ -236,9 +235,11 @@ impl WebSocketState {
                     self.close(WebSocketClosure::ByServer(reason));
                 }
             }
-            self.message_started_at = decoder.is_incomplete().then(|| self.message_started_at.unwrap_or(now.instant));
+            if !decoder.is_incomplete() {
+                started_at = now.instant;
+            }
         }
-        self.decoder = decoder.is_incomplete().then(|| Box::new(decoder));
+        self.decoder = decoder.is_incomplete().then(|| Box::new((decoder, started_at)));
         bytes
     }
 
@@ -311,7 +312,7 @@ impl WebSocketState {
     }
 
     fn stall_deadline(&self) -> Option<Instant> {
-        self.message_started_at.map(|started_at| started_at + self.shared.limits.body_timeout)
+        self.decoder.as_deref().map(|(_, started_at)| *started_at + self.shared.limits.body_timeout)
     }
 }
 

@@ -95,10 +95,11 @@ impl Session {
             (false, _) => OfferTrigger::Reply,
         });
         let offers = self.due_offers(triggers, offer, now, effects);
-        let capabilities = previous.capabilities | self.due_capabilities(offer.certificate_requests);
-        let flags = previous.flags | self.due_report_flags(now);
+        let capabilities = u64::from(previous.capabilities) | self.due_capabilities(offer.certificate_requests);
+        let flags = u64::from(previous.flags) | self.due_report_flags(now);
         let has_offer = PerKind::from_fn(|kind| offers[kind].is_some());
-        self.last_reply = LastReply { flags, capabilities, has_offer, is_repeated, is_exclusive: false };
+        self.last_reply = LastReply { has_offer, is_repeated, ..LastReply::default() };
+        [self.last_reply.flags, self.last_reply.capabilities] = [flags, capabilities].map(|bits| bits.to_le_bytes()[0]);
         let fields = ServerMessageFields { offers, flags, capabilities, ..ServerMessageFields::default() };
         let fields = self.with_custom(fields, trigger);
         let is_idle = flags == 0 && !has_offer.0.contains(&true) && !self.has_custom_content(&fields);

@@ -128,8 +128,9 @@ pub(super) fn restart_command(uid: InstanceUid, capabilities: u64) -> Outbound {
 /// What the last reply contained. A retransmission of the message gets the same again (AMB-03, RTY-02).
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LastReply {
-    pub(super) flags: u64,
-    pub(super) capabilities: u64,
+    /// The specification defines two flags and seven capabilities of a server, so each set fits into a byte.
+    pub(super) flags: u8,
+    pub(super) capabilities: u8,
     pub(super) has_offer: PerKind<bool>,
     /// It answered a retransmission, so it may lack an offer that is due in the next reply.
     pub(super) is_repeated: bool,
