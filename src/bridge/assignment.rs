@@ -39,7 +39,7 @@ pub struct AgentAssignment {
     /// The assignment that the status shows.
     in_status: Option<Arc<Assignment>>,
     /// Since when the status does not show a change because the assignment will probably change again soon.
-    debounced_since: Option<Instant>,
+    debounced_since: Option<Box<Instant>>,
     /// The epoch of the fleet that this replica no longer waits for.
     skipped_fleet_epoch: i64,
     /// Previous states of fleets with secrets. The agent may still quote these secrets in an error message.
@@ -139,7 +139,7 @@ impl AgentAssignment {
         let lag = last_offered.filter(|last_offered| self.is_behind(last_offered));
         if lag.is_some() || urgency.is_some() && self.is_temporary(&next) {
             let outdated = self.fleet().filter(|_| lag.is_some() && self.debounced_since.is_none()).cloned();
-            let since = *self.debounced_since.get_or_insert(now);
+            let since = **self.debounced_since.get_or_insert_with(|| Box::new(now));
             if now.saturating_duration_since(since) < STATUS_DEBOUNCE {
                 return AssignmentUpdate { urgency: None, outdated };
             }
@@ -237,7 +237,7 @@ impl AgentAssignment {
 
     /// Returns when to check the assignment again, unless something else happens before.
     pub fn deadline(&self) -> Option<Instant> {
-        self.debounced_since.and_then(|since| since.checked_add(STATUS_DEBOUNCE))
+        self.debounced_since.as_ref().and_then(|since| since.checked_add(STATUS_DEBOUNCE))
     }
 
     /// Returns the fleets whose secrets the agent may quote: the current and previous states of its own fleet. While

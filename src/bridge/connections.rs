@@ -11,6 +11,7 @@ use opamp::{
 };
 use opamp_server::{CloseReason, Connection, ConnectionTransport};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 
 /// Maximum number of agents on one connection. A gateway serves many, but a malicious client must not claim any number
 /// of agents (AMB-15).
@@ -31,7 +32,7 @@ pub struct Connections {
 struct ConnectionState {
     connection: Arc<Connection>,
     /// The agents on this connection, in ascending order.
-    agents: Vec<InstanceUid>,
+    agents: SmallVec<[InstanceUid; 1]>,
     /// The generation of the fleets when the offers of all these agents were last checked.
     generation: u64,
     due: Option<Box<PendingPushes>>,
@@ -76,7 +77,7 @@ impl Connections {
         let state = open.entry(connection.id).or_insert_with(|| {
             Box::new(ConnectionState {
                 connection: Arc::clone(connection),
-                agents: Vec::with_capacity(1),
+                agents: SmallVec::new(),
                 generation: 0,
                 due: None,
             })
@@ -108,7 +109,7 @@ impl Connections {
 
     /// Returns the agents of a connection.
     pub fn agents(&self, connection: ConnectionId) -> Vec<InstanceUid> {
-        self.open.lock().get(&connection).map(|state| state.agents.clone()).unwrap_or_default()
+        self.open.lock().get(&connection).map(|state| state.agents.to_vec()).unwrap_or_default()
     }
 
     /// Returns all connections.
@@ -165,7 +166,7 @@ impl Connections {
     /// Removes a closed connection and returns its agents.
     pub fn remove_connection(&self, connection: ConnectionId) -> Vec<InstanceUid> {
         let mut open = self.open.lock();
-        let ended = open.remove(&connection).map(|state| state.agents).unwrap_or_default();
+        let ended = open.remove(&connection).map(|state| state.agents.into_vec()).unwrap_or_default();
         if open.capacity() > 4 * (open.len() + 64) {
             let half = open.len() * 2;
             open.shrink_to(half);

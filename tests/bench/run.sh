@@ -64,13 +64,14 @@ measure() { # name, agents, transport, flag of the operator…
   taskset -c 1 "$BENCH_BIN/load" --transport "$transport" --address 127.0.0.1:$((port + 1)) --pid "${servers[1]}" \
     --agents "$agents" --idle $idle "${ca[@]}" > "$work/operator" &
   local load=$!
-  sleep $idle
+  # The operator accepts 1,000 connections per second.
+  sleep $((idle - 2 + agents / 1000))
   curl -sf "http://127.0.0.1:$((port + 2))/metrics" | grep -x 'opamp_operator_agent_writes_waiting 0' > /dev/null \
     || echo "the next row is not valid: the operator has not written all Agent objects in $idle s" >&2
   wait $echo_load
   wait $load
   paste -d ' ' "$work/operator" "$work/echo" | awk -v name="$name" -v agents="$agents" \
-    '{ printf "%-22s %7d %18.2f %18.1f\n", name, agents, $1 / $3, $2 / 1000 }'
+    '{ printf "%-22s %7d %18.2f %18.2f\n", name, agents, $1 / $3, $2 / 1000 }'
   stop
 }
 

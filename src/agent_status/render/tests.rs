@@ -93,7 +93,7 @@ fn refusal() -> String {
 fn refusing() -> AgentView {
     let mut view = fully_reported();
     view.record.health = Some(Box::new(Health { healthy: true, started_at: Some(MORNING), ..Health::default() }));
-    view.record.custom_capabilities = Box::default();
+    view.record.custom_capabilities.clear();
     view.record.offers[OfferKind::RemoteConfig].report =
         Some(Box::new(OfferReport { error: refusal(), ..report(OfferState::Failed) }));
     view.record.offers[OfferKind::RemoteConfig].failed =

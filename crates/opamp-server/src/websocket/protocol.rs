@@ -44,7 +44,8 @@ pub struct WebSocketState {
     decoder: Option<Box<(Decoder, Instant)>>,
     /// Received bytes that the server decodes when the connection is no longer paused; at most one read.
     unread: ThinVec<u8>,
-    outgoing: VecDeque<Outgoing>,
+    #[expect(clippy::box_collection, reason = "an idle connection has no frames to send")]
+    outgoing: Option<Box<VecDeque<Outgoing>>>,
     bucket: TokenBucket,
     violations: Option<Box<ViolationCounter>>,
     /// The server handles no message before this time.
@@ -56,7 +57,7 @@ pub struct WebSocketState {
     /// requests in the meantime.
     awaits_pong: bool,
     /// When the server closes the connection, because it shuts down.
-    pub closes_at: Option<Instant>,
+    pub closes_at: Option<Box<Instant>>,
     /// How the WebSocket ends, once this is known. The frames that are already queued must still be written.
     pub closure: Option<WebSocketClosure>,
 }
@@ -82,7 +83,7 @@ impl WebSocketState {
             open: None,
             decoder: None,
             unread: ThinVec::new(),
-            outgoing: VecDeque::new(),
+            outgoing: None,
             bucket: TokenBucket::default(),
             violations: None,
             paused_until: None,
@@ -100,7 +101,7 @@ impl WebSocketState {
     /// Handles a heartbeat that reports no changes, and returns the frame that acknowledges it. `None` means that the
     /// call had no effect and that [`Self::receive_bytes`] must handle the bytes.
     pub fn acknowledge(&mut self, bytes: &[u8], now: Now) -> Option<[u8; 21]> {
-        let is_idle = self.outgoing.is_empty() && self.unreported.is_none() && self.decoder.is_none();
+        let is_idle = !self.has_outgoing() && self.unreported.is_none() && self.decoder.is_none();
         let mut buffer = [0; 125];
         let message = read_short_message(bytes, &mut buffer).filter(|_| is_idle)?;
         let payload = message.strip_prefix(&[HEADER])?;
@@ -119,7 +120,7 @@ impl WebSocketState {
 
     /// Queues the rest of a frame that the socket accepted only in part.
     pub fn send_rest(&mut self, rest: &[u8]) {
-        self.outgoing.push_back(Outgoing::Rest(Bytes::copy_from_slice(rest)));
+        self.outgoing.get_or_insert_default().push_back(Outgoing::Rest(Bytes::copy_from_slice(rest)));
     }
 
     /// Handles received bytes.
@@ -138,17 +139,17 @@ impl WebSocketState {
 
     /// Returns the next frame to write.
     pub fn next_outgoing(&mut self) -> Option<Outgoing> {
-        let next = self.outgoing.pop_front();
+        let next = self.outgoing.as_mut()?.pop_front();
         if next.is_none() {
             // An idle connection needs no buffer.
-            self.outgoing = VecDeque::new();
+            self.outgoing = None;
         }
         next
     }
 
     /// Returns whether frames wait to be written.
     pub fn has_outgoing(&self) -> bool {
-        !self.outgoing.is_empty()
+        self.queued_frames() > 0
     }
 
     /// Handles bytes that were deferred. To be called after frames were written.
@@ -168,7 +169,7 @@ impl WebSocketState {
     /// Handles the signals that other tasks sent through [`Connection`].
     pub fn handle_signals(&mut self, now: Now) {
         if self.connection.take_ping() && !self.awaits_pong {
-            self.outgoing.push_back(Outgoing::Ping(Bytes::from_static(REQUESTED_PING)));
+            self.outgoing.get_or_insert_default().push_back(Outgoing::Ping(Bytes::from_static(REQUESTED_PING)));
             self.awaits_pong = true;
         }
         if self.connection.take_wake() {
@@ -183,7 +184,7 @@ impl WebSocketState {
     /// Returns when [`Self::expire`] must be called next.
     pub fn deadline(&self) -> Option<Instant> {
         let reported = self.unreported.as_deref().map(|(_, until)| *until);
-        [self.paused_until, reported, self.ping_deadline(), self.stall_deadline(), self.closes_at]
+        [self.paused_until, reported, self.ping_deadline(), self.stall_deadline(), self.closes_at.as_deref().copied()]
             .into_iter()
             .flatten()
             .min()
@@ -192,7 +193,7 @@ impl WebSocketState {
     /// Handles every deadline that has passed.
     pub fn expire(&mut self, now: Now) {
         let passed = |deadline: Option<Instant>| deadline.is_some_and(|deadline| deadline <= now.instant);
-        if passed(self.closes_at) {
+        if passed(self.closes_at.as_deref().copied()) {
             self.close(WebSocketClosure::ByServer(CloseReason::Draining));
         }
         if passed(self.unreported.as_deref().map(|(_, until)| *until)) {
@@ -205,7 +206,7 @@ impl WebSocketState {
             if self.ping_sent_at.is_some() {
                 self.close(WebSocketClosure::ByServer(CloseReason::PingTimeout));
             } else {
-                self.outgoing.push_back(Outgoing::Ping(Bytes::new()));
+                self.outgoing.get_or_insert_default().push_back(Outgoing::Ping(Bytes::new()));
                 self.ping_sent_at = Some(now.instant);
             }
         }
@@ -249,7 +250,7 @@ impl WebSocketState {
         match event {
             Event::Binary(message) => self.receive(message, now),
             Event::Text => self.refuse(&Violation::NotBinary, now),
-            Event::Ping(payload) => self.outgoing.push_back(Outgoing::Pong(payload)),
+            Event::Ping(payload) => self.outgoing.get_or_insert_default().push_back(Outgoing::Pong(payload)),
             Event::Pong(payload) if self.awaits_pong && payload == REQUESTED_PING => {
                 self.awaits_pong = false;
                 let exchange = self.shared.agents.pong(&self.connection, now);
@@ -279,7 +280,9 @@ impl WebSocketState {
 
     fn apply(&mut self, exchange: Exchange, now: Now) {
         let Exchange { send, instance_uid, violation, then } = exchange;
-        self.outgoing.extend(send.into_iter().map(Outgoing::Message));
+        for message in send {
+            self.outgoing.get_or_insert_default().push_back(Outgoing::Message(message));
+        }
         if instance_uid.is_some() && violation.is_none() {
             self.unreported = None;
         }
@@ -298,8 +301,12 @@ impl WebSocketState {
         self.paused_until = self.bucket.take(message_cost(bytes), self.shared.message_rate, now.instant);
     }
 
+    fn queued_frames(&self) -> usize {
+        self.outgoing.as_ref().map_or(0, |frames| frames.len())
+    }
+
     fn is_ready(&self) -> bool {
-        self.closure.is_none() && self.paused_until.is_none() && self.outgoing.len() < OUTGOING_FRAMES
+        self.closure.is_none() && self.paused_until.is_none() && self.queued_frames() < OUTGOING_FRAMES
     }
 
     /// Returns when the server must send the next ping, or when the answer to the last one is overdue. `None` while the
@@ -375,7 +382,7 @@ mod tests {
                 }
                 prop_assert!(state.unread.len() <= piece.len().max(400));
                 // The last event may exceed the limit. A keep-alive ping and messages that are due can follow.
-                prop_assert!(state.outgoing.len() <= OUTGOING_FRAMES + 60);
+                prop_assert!(state.queued_frames() <= OUTGOING_FRAMES + 60);
                 prop_assert!(state.closure.is_some() || state.deadline().is_some());
             }
         }

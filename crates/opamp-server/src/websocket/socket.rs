@@ -122,7 +122,7 @@ fn next_event<S: Stream>(
         if state.connection.is_signalled() {
             state.handle_signals(now());
         } else if state.closes_at.is_none() && timers.drain_started.poll(context).is_ready() {
-            state.closes_at = Some(state.shared.drain.closing_time(now().instant));
+            state.closes_at = Some(Box::new(state.shared.drain.closing_time(now().instant)));
         } else if poll_deadline(timers.deadline, state.deadline(), context).is_ready() {
             state.expire(now());
         } else {

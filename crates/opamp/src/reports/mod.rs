@@ -40,7 +40,7 @@ pub struct AgentRecord {
     /// The components that the agent can run.
     pub available_components: Option<Box<ComponentsSummary>>,
     /// Custom capabilities, which the specification does not define.
-    pub custom_capabilities: Box<[String]>,
+    pub custom_capabilities: thin_vec::ThinVec<String>,
     /// `None` unless the agent is the OpAMP bridge of the OpenTelemetry operator.
     pub collectors: Option<Box<collectors::BridgedCollectors>>,
 }
