@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 pub use super::agent_connection::{AgentTransport, ConnectionStatus};
 pub use super::agent_health::{CollectorStatus, HealthStatus, UnhealthyComponentStatus};
 use super::{
-    agent_fleet::unobserved_generation,
     agent_package::ReportedPackage,
     command::{CommandRequest, CommandsStatus},
     condition,
+    input_status::unobserved_generation,
     rollout::AssignedRevision,
 };
 

@@ -13,6 +13,7 @@ use super::{
     custom_capability::CustomCapability,
     duration,
     enrollment::Enrollment,
+    input_status::unobserved_generation,
     rollout::{RolloutPhase, RolloutStatus, RolloutStrategy},
     selector::AttributeSelector,
 };
@@ -315,10 +316,6 @@ impl AgentFleet {
     pub fn rollout_phase(&self) -> RolloutPhase {
         self.status.as_ref().and_then(|status| Some(status.rollout.as_ref()?.phase)).unwrap_or_default()
     }
-}
-
-pub(super) fn unobserved_generation() -> i64 {
-    -1
 }
 
 /// The number of members by state.

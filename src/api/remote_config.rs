@@ -5,7 +5,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{agent_fleet::unobserved_generation, condition};
+use super::{condition, input_status::unobserved_generation};
 
 /// The maximum total size of the files of one `RemoteConfig` in bytes, inline and by reference. etcd rejects requests
 /// of more than 1.5 MiB, and the fleet's revision must fit into a Secret, which has at most 1 MiB.

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     api::{agent_package::AgentPackage, reasons::PackageReason},
-    revisions::packages::RevisionPackage,
+    revisions::revision::RevisionPackage,
 };
 
 /// Runs the controller until the future is dropped.

@@ -8,9 +8,9 @@ use std::{
 
 use super::{
     connection_settings::{RevisionConnectionSettings, SourceReference, to_revision_settings},
-    packages::{RevisionPackage, compile_packages, package_references},
+    packages::{compile_packages, package_references},
     references::ResolvedReferences,
-    revision::{MAX_ENTRIES, Revision, RevisionEntry, SecretContent},
+    revision::{MAX_ENTRIES, Revision, RevisionEntry, RevisionPackage, SecretContent},
     revision_secret::PackedRevision,
     validation::{
         collector_config::{Warning, find_undefined},

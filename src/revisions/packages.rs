@@ -9,52 +9,17 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use kube::ResourceExt as _;
-use serde::{Deserialize, Serialize};
 
 use super::{
-    base64_text,
     connection_settings::{CredentialUse, RevisionHeader, SourceReference, headers},
     references::{ResolvedReferences, lookup},
+    revision::{RevisionArtifact, RevisionPackage},
     validation::credentials::validate_use,
 };
 use crate::api::{
     agent_package::{AgentPackage, AgentPackageSpec, AgentPackageType, PackageArtifact, PackageReference},
     reasons::{FleetReason, PackageReason},
-    selector::AttributeSelector,
 };
-
-/// A validated `AgentPackage`.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RevisionPackage {
-    /// The name of the `AgentPackage`.
-    pub name: String,
-    /// The key of the package in an offer.
-    pub package_name: String,
-    /// The role of the package.
-    pub package_type: AgentPackageType,
-    /// The offered version.
-    pub version: String,
-    /// The files. An agent gets the first one that selects it.
-    pub artifacts: Vec<RevisionArtifact>,
-}
-
-/// The file of a package for one platform.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct RevisionArtifact {
-    /// Selects the agents that get the file.
-    pub selector: AttributeSelector,
-    /// Where agents download the file.
-    pub url: String,
-    /// The 32 bytes of the file's SHA-256 (AMB-35).
-    #[serde(with = "base64_text")]
-    pub sha256: Bytes,
-    /// The signature. Empty if there is none.
-    #[serde(with = "base64_text")]
-    pub signature: Bytes,
-    /// The headers of the download request.
-    pub headers: Vec<RevisionHeader>,
-}
 
 /// Why a package is invalid, as the reason and message of a condition.
 pub type PackageFault = (PackageReason, String);

@@ -7,8 +7,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{base64_text, connection_settings::RevisionConnectionSettings, packages::RevisionPackage, yaml::Quoting};
+use super::{
+    base64_text,
+    connection_settings::{RevisionConnectionSettings, RevisionHeader},
+    yaml::Quoting,
+};
 use crate::api::{
+    agent_package::AgentPackageType,
     remote_config::{ConfigFormat, TemplateMode},
     selector::AttributeSelector,
 };
@@ -59,6 +64,39 @@ pub struct Revision {
     /// The packages. Omitted if empty, so that revisions without packages keep their hashes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packages: Vec<RevisionPackage>,
+}
+
+/// A validated `AgentPackage`.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RevisionPackage {
+    /// The name of the `AgentPackage`.
+    pub name: String,
+    /// The key of the package in an offer.
+    pub package_name: String,
+    /// The role of the package.
+    pub package_type: AgentPackageType,
+    /// The offered version.
+    pub version: String,
+    /// The files. An agent gets the first one that selects it.
+    pub artifacts: Vec<RevisionArtifact>,
+}
+
+/// The file of a package for one platform.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct RevisionArtifact {
+    /// Selects the agents that get the file.
+    pub selector: AttributeSelector,
+    /// Where agents download the file.
+    pub url: String,
+    /// The 32 bytes of the file's SHA-256 (AMB-35).
+    #[serde(with = "base64_text")]
+    pub sha256: Bytes,
+    /// The signature. Empty if there is none.
+    #[serde(with = "base64_text")]
+    pub signature: Bytes,
+    /// The headers of the download request.
+    pub headers: Vec<RevisionHeader>,
 }
 
 /// The files of one `RemoteConfig`, and the agents that receive them.

@@ -26,9 +26,8 @@ use crate::{
     },
     revisions::{
         credentials::{Credential, Credentials},
-        packages::RevisionPackage,
         references::SourceReference,
-        revision::{ContentOrigin, Revision},
+        revision::{ContentOrigin, Revision, RevisionPackage},
     },
 };
 

@@ -11,8 +11,8 @@ use crate::{
         compile::not_ready_message,
         connection_settings::{RevisionConnectionSettings, SourceReference},
         credentials::{Credentials, credentials_secret_name},
-        packages::RevisionPackage,
         references::ResolvedReferences,
+        revision::RevisionPackage,
         validation::credentials::{credentials_to_store, validate},
     },
 };

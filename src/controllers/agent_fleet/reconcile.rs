@@ -31,9 +31,8 @@ use crate::{
         compile::{CompilationResult, NamedInputs, compile},
         connection_settings::RevisionConnectionSettings,
         credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
-        packages::RevisionPackage,
         references::{SourceKind, UnresolvedReference},
-        revision::Revision,
+        revision::{Revision, RevisionPackage},
         revision_secret::revision_secret_name,
     },
 };

@@ -15,7 +15,7 @@ use crate::{
     revisions::{
         connection_settings::{HeaderValue, RevisionHeader, SourceReference},
         credentials::Credentials,
-        packages::{RevisionArtifact, RevisionPackage},
+        revision::{RevisionArtifact, RevisionPackage},
     },
 };
 

@@ -16,9 +16,8 @@ use opamp_operator::{
         connection_settings::to_revision_settings,
         credentials::Credential,
         inspect,
-        packages::RevisionPackage,
         references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference},
-        revision::SecretContent,
+        revision::{RevisionPackage, SecretContent},
         validation::credentials,
     },
 };

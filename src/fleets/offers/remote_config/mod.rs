@@ -24,8 +24,9 @@ use crate::{
     },
     revisions::{
         connection_settings::RevisionConnectionSettings,
-        packages::RevisionPackage,
-        revision::{MAX_ENTRIES, Revision, RevisionEntry, RevisionFile, RevisionHash, SecretContent, quoting},
+        revision::{
+            MAX_ENTRIES, Revision, RevisionEntry, RevisionFile, RevisionHash, RevisionPackage, SecretContent, quoting,
+        },
         secret_redactor::SecretRedactor,
         template::{Template, TemplateError, agent_value},
         validation::collector_config::RequiredComponent,
