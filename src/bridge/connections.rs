@@ -275,7 +275,7 @@ mod tests {
 
     /// 15,000 of these, with their connection ids, use less than 3 MB.
     #[test]
-    fn idle_connection_state_takes_at_most_48_bytes() {
-        assert!(size_of::<ConnectionState>() <= 48, "{} bytes", size_of::<ConnectionState>());
+    fn idle_connection_state_takes_at_most_56_bytes_with_its_agent() {
+        assert!(size_of::<ConnectionState>() <= 56, "{} bytes", size_of::<ConnectionState>());
     }
 }
