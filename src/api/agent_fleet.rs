@@ -310,6 +310,16 @@ pub struct AgentFleetStatus {
     pub conditions: Vec<Condition>,
 }
 
+impl AgentFleetStatus {
+    /// Returns the short hash of a revision with its commit, such as `77aa0e1944 (commit f913b6c)`.
+    #[must_use]
+    pub fn with_commit(&self, revision: &str) -> String {
+        let record = self.revisions.iter().find(|record| record.hash.starts_with(revision));
+        let commit = record.and_then(|record| record.commit.as_ref());
+        commit.map_or_else(|| revision.into(), |commit| format!("{revision} (commit {commit})"))
+    }
+}
+
 impl AgentFleet {
     /// Returns the state of the last rollout. A fleet without a revision has nothing to roll out.
     #[must_use]
@@ -387,6 +397,12 @@ pub struct RevisionRecord {
     pub hash: String,
     /// When the revision was created.
     pub created_at: Time,
+    /// The annotation `opamp.dev/commit` of the fleet or of an object that it
+    /// names, when the revision was created. The operator ignores a value with
+    /// more than 128 characters, or others than letters, digits and `._-/@:+`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 128))]
+    pub commit: Option<String>,
     /// The result of the revision.
     ///
     /// Possible values:

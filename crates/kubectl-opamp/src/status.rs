@@ -133,12 +133,12 @@ pub(crate) fn render(fleets: &[AgentFleet], unmatched: &[Agent]) -> Page {
 
 fn row(fleet: &AgentFleet) -> [String; 9] {
     let (summary, status) = (FleetSummary::of(fleet), fleet.status.clone().unwrap_or_default());
-    let agents = status.agents.unwrap_or_default();
+    let agents = status.agents.clone().unwrap_or_default();
     [
         fleet.namespace().unwrap_or_default(),
         fleet.name_any(),
         if summary.health == FleetHealth::Ready { "Ready" } else { summary.reason }.into(),
-        status.current_revision.unwrap_or_else(|| "<none>".into()),
+        status.with_commit(status.current_revision.as_deref().unwrap_or("<none>")),
         agents.matched.to_string(),
         agents.connected.to_string(),
         agents.healthy.to_string(),

@@ -4,6 +4,7 @@
 //! and its members, and returns what to write. [`fleet_counters`] counts the members, and [`rollout`] decides which of the
 //! [`concerned_agents`] get a new revision. [`credentials`] plans which credentials to store for them.
 
+mod commit;
 pub mod concerned_agents;
 pub mod credentials;
 mod enrollment_faults;

@@ -10,6 +10,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use tokio_stream::wrappers::WatchStream;
 
 use super::{
+    commit::next_commit,
     concerned_agents::{ConcernedAgent, RevisionComparison},
     credentials::{self, CredentialsPlan, CredentialsSecretChange, ObservedCredentials, StoredCredentials},
     enrollment_faults::{client_ca_fault, issuer_fault},
@@ -78,7 +79,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         packages: inputs.add_named(&fleet, &context.packages.store),
     };
     let offer = observe_offer(&fleet, &mut inputs, &context.replica);
-    let (spec, secrets) = (fleet.spec.clone(), context.replica.policy.secrets);
+    let (spec, secrets, commit) = (fleet.spec.clone(), context.replica.policy.secrets, next_commit(&fleet, &named));
     let revision =
         context.fleets.compute(&inputs, move |references| compile(&spec, &named, references, secrets)).await?;
     let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
@@ -88,6 +89,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let concerned = concerned_agents(&fleet, &offer, members, &context).await;
     let observed = ObservedFleetState {
         inputs: &revision,
+        commit: commit.as_deref(),
         credentials: &credentials,
         stored: &stored_revisions(&fleet, &revision, &offer, &context),
         members,

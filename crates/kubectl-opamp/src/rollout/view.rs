@@ -23,9 +23,9 @@ const BAR_WIDTH: usize = 50;
 pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
     let (summary, rollout, status) =
         (FleetSummary::of(fleet), rollout_of(fleet), fleet.status.clone().unwrap_or_default());
-    let [current, update] =
-        [&status.current_revision, &status.update_revision].map(|it| it.as_deref().unwrap_or("<none>"));
-    let revisions = if current == update { current.into() } else { format!("{current} → {update}") };
+    let [current, update] = [&status.current_revision, &status.update_revision]
+        .map(|it| status.with_commit(it.as_deref().unwrap_or("<none>")));
+    let revisions = if current == update { current } else { format!("{current} → {update}") };
     let (mut page, style, namespace) = (Page::default(), summary.health.style(), fleet.namespace().unwrap_or_default());
     page.styled(style.bold(), format!("{namespace}/{}   {revisions}   {}", fleet.name_any(), summary.reason));
     page.line("");
@@ -97,7 +97,8 @@ pub(super) fn history(fleet: &AgentFleet) -> Page {
     let rows = status.revisions.iter().map(|record| {
         let hash = short(&record.hash);
         let roles: Vec<_> = roles.iter().filter(|(_, it)| it.as_deref() == Some(hash)).map(|(role, _)| *role).collect();
-        [hash.into(), record.created_at.0.to_string(), format!("{:?}", record.outcome), roles.join(",")]
+        let commit = record.commit.clone().unwrap_or_default();
+        [hash.into(), record.created_at.0.to_string(), format!("{:?}", record.outcome), roles.join(","), commit]
     });
-    Page::from_iter(table(["REVISION", "CREATED", "OUTCOME", "ROLE"], rows))
+    Page::from_iter(table(["REVISION", "CREATED", "OUTCOME", "ROLE", "COMMIT"], rows))
 }

@@ -42,6 +42,8 @@ use crate::{
 pub struct ObservedFleetState<'a> {
     /// The result of compiling the fleet's inputs.
     pub inputs: &'a CompilationResult,
+    /// The commit that the inputs come from.
+    pub commit: Option<&'a str>,
     /// The plan for the credentials that the members are offered.
     pub credentials: &'a CredentialsPlan,
     /// The `resourceVersion` of each existing Secret with a revision of the fleet, by name.
@@ -94,11 +96,12 @@ pub fn plan(
     }
     let (previous, mut create) = (fleet.status.clone().unwrap_or_default(), None);
     let wanted = wanted_revision(fleet, &previous, observed);
-    let ObservedFleetState { members, concerned, leading_since, .. } = *observed;
+    let ObservedFleetState { commit, members, concerned, leading_since, .. } = *observed;
     let is_stored = |hash: &String| observed.stored.contains_key(&secret_of(fleet, hash));
     let other_current = previous.current_revision.as_ref().filter(|current| !is_compiled(current, observed));
     let is_current_lost = concerned.is_none() && other_current.is_some_and(|current| !is_stored(current));
-    let inputs = RolloutInputs { wanted: wanted.as_deref().ok(), members, concerned, is_current_lost, leading_since };
+    let inputs =
+        RolloutInputs { wanted: wanted.as_deref().ok(), commit, members, concerned, is_current_lost, leading_since };
     let RolloutPlan { mut status, reason, mut events, deadline } = advance(fleet, inputs, now);
     if let (Ok(compiled), Some(update)) = (observed.inputs, &status.update_revision)
         && is_compiled(update, observed)

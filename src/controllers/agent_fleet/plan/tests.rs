@@ -81,6 +81,7 @@ impl World {
         let concerned: Vec<_> = self.members.iter().map(concerned).collect();
         let observed = ObservedFleetState {
             inputs: result,
+            commit: None,
             credentials: &self.credentials,
             stored: &self.stored,
             members: &self.members,

@@ -10,14 +10,18 @@ pub fn short(hash: &str) -> &str {
     hash.get(..10).unwrap_or(hash)
 }
 
-/// Makes the revision with this complete hash the update revision.
-pub(super) fn set_update(status: &mut AgentFleetStatus, hash: &str, now: Timestamp) {
+/// Makes the revision with this complete hash the update revision. A revision that returns keeps its first commit.
+pub(super) fn set_update(status: &mut AgentFleetStatus, hash: &str, commit: Option<&str>, now: Timestamp) {
     if outcome(status) == Some(RevisionOutcome::Progressing) {
         set_outcome(status, RevisionOutcome::Superseded);
     }
     let known = status.revisions.iter().position(|record| record.hash == hash);
-    let created_at = known.map_or(Time(now), |place| status.revisions.remove(place).created_at);
-    status.revisions.insert(0, RevisionRecord { hash: hash.into(), created_at, outcome: RevisionOutcome::Progressing });
+    let known = known.map(|place| status.revisions.remove(place));
+    let (created_at, commit) =
+        known.map_or_else(|| (Time(now), commit.map(Into::into)), |it| (it.created_at, it.commit));
+    status
+        .revisions
+        .insert(0, RevisionRecord { hash: hash.into(), created_at, commit, outcome: RevisionOutcome::Progressing });
     status.update_revision = Some(short(hash).into());
 }
 

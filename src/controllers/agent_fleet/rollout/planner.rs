@@ -37,6 +37,8 @@ const JOIN_PERIOD: Duration = Duration::from_secs(5);
 pub struct RolloutInputs<'a> {
     /// The complete hash of the revision that the spec asks for. `None` if the inputs are invalid or unreadable.
     pub wanted: Option<&'a str>,
+    /// The commit that this revision comes from.
+    pub commit: Option<&'a str>,
     /// All members that have an Agent object, ordered by UID.
     pub members: &'a [Arc<AgentSummary>],
     /// The members whose offer differs between the revisions in the status. `None` until both are loaded.
@@ -88,16 +90,17 @@ impl RolloutPlanner<'_> {
         }
         let Some(wanted) = self.inputs.wanted.filter(|_| self.has_new_content()) else { return };
         if self.status.current_revision.as_deref() == Some(short(wanted)) {
-            history::set_update(&mut self.status, wanted, self.now);
+            history::set_update(&mut self.status, wanted, self.inputs.commit, self.now);
             // Without an attempt, replicas write only the status of the agents that had the update.
             let started_at = Some(Time(self.now));
             self.rollout = RolloutStatus { epoch: self.rollout.epoch, started_at, ..RolloutStatus::default() };
             self.complete();
         } else if self.may_add_agents() {
             let is_undo = history::is_previous(&self.status, wanted);
-            history::set_update(&mut self.status, wanted, self.now);
+            history::set_update(&mut self.status, wanted, self.inputs.commit, self.now);
             self.inputs.concerned = self.inputs.members.is_empty().then_some(&[]);
-            self.report("RevisionCreated", format!("the rollout of revision {} has started", short(wanted)));
+            let revision = self.status.with_commit(self.update());
+            self.report("RevisionCreated", format!("the rollout of revision {revision} has started"));
             self.start_attempt();
             if is_undo {
                 history::supersede_current(&mut self.status);
@@ -292,7 +295,8 @@ impl RolloutPlanner<'_> {
         let steps = self.fleet.spec.rollout.steps.len();
         (self.rollout.step, self.rollout.step_started_at) = (format!("{number}/{steps}"), Some(Time(self.now)));
         self.set_threshold(threshold);
-        self.report("StepReached", format!("revision {} has reached step {number} of {steps}", self.update()));
+        let revision = self.status.with_commit(self.update());
+        self.report("StepReached", format!("revision {revision} has reached step {number} of {steps}"));
     }
 
     fn stop(&mut self) {

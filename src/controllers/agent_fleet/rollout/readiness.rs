@@ -15,7 +15,7 @@ use crate::{
 /// Returns the message for the reason that the planner has chosen.
 pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatus) -> String {
     let (rollout, update) = (status.rollout.clone().unwrap_or_default(), status.update_revision.as_deref());
-    let revision = format!("revision {}", update.unwrap_or_default());
+    let revision = format!("revision {}", status.with_commit(update.unwrap_or_default()));
     let run = |verb| {
         let (command, namespace) = (RolloutCommand { verb, attempt: rollout.attempt }, fleet.namespace());
         let (namespace, name) = (namespace.unwrap_or_default(), fleet.name_any());

@@ -239,3 +239,17 @@ fn continue_accepts_no_failures_while_the_next_step_waits() {
     fleet.agent(fleet.having("second")[0]).progress = refused(fleet.now);
     assert_eq!(fleet.run(5), RolledBack);
 }
+
+#[test]
+fn revision_keeps_the_commit_that_created_it() {
+    let mut fleet = SimulatedFleet::twenty();
+    fleet.commit = Some("f913b6c");
+    assert_eq!(fleet.plan().status, *fleet.status(), "a commit alone changes nothing");
+    assert_eq!(fleet.edit("bad").plan().events[0].note, "the rollout of revision bad (commit f913b6c) has started");
+    fleet.run(15);
+    assert!(fleet.message().starts_with("revision bad (commit f913b6c) failed"));
+    fleet.commit = Some("0a1b2c3");
+    fleet.edit("first").run(5);
+    let commits: Vec<_> = fleet.status().revisions.iter().map(|record| record.commit.as_deref()).collect();
+    assert_eq!(commits, [None, Some("f913b6c")]);
+}

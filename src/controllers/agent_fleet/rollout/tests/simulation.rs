@@ -48,6 +48,7 @@ static AGENTS: LazyLock<Vec<Arc<AgentSummary>>> = LazyLock::new(|| {
 pub struct SimulatedFleet {
     pub fleet: AgentFleet,
     pub wanted: Option<&'static str>,
+    pub commit: Option<&'static str>,
     pub reason: FleetReason,
     /// The real state of the agents.
     pub agents: Vec<Arc<AgentSummary>>,
@@ -69,7 +70,18 @@ impl SimulatedFleet {
         (fleet.metadata.namespace, fleet.metadata.uid) = (Some("telemetry".into()), Some(UID.into()));
         let (agents, now) = (AGENTS[..size].to_vec(), Timestamp::constant(1_800_000_000, 0));
         let (members, received, reason) = (agents.clone(), BTreeMap::new(), FleetReason::Completed);
-        Self { fleet, wanted: None, reason, agents, members, received, failing_templates: 0, leading_since: now, now }
+        Self {
+            fleet,
+            wanted: None,
+            commit: None,
+            reason,
+            agents,
+            members,
+            received,
+            failing_templates: 0,
+            leading_since: now,
+            now,
+        }
     }
 
     /// Returns a fleet whose agents run the revision `first`.
@@ -178,6 +190,7 @@ impl SimulatedFleet {
         });
         let inputs = RolloutInputs {
             wanted: self.wanted,
+            commit: self.commit,
             members: &self.members,
             concerned: Some(&concerned.collect::<Vec<_>>()),
             is_current_lost: false,
