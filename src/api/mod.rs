@@ -15,6 +15,7 @@ pub mod crds;
 pub mod custom_capability;
 pub mod duration;
 pub mod enrollment;
+pub mod freeze;
 pub mod identity;
 pub mod input_status;
 pub mod pod;

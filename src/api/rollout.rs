@@ -312,6 +312,14 @@ pub enum RolloutVerb {
     Retry,
 }
 
+impl RolloutVerb {
+    /// Returns whether the command begins a new attempt if the rollout is in this phase.
+    #[must_use]
+    pub fn starts_attempt(self, phase: RolloutPhase) -> bool {
+        self == Self::Retry || self == Self::Promote && phase == RolloutPhase::RolledBack
+    }
+}
+
 /// Error returned when a text is not a [`RolloutCommand`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error(

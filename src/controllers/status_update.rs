@@ -62,18 +62,20 @@ pub fn plan_input_status<R: ReadinessReason>(
 /// alone. The start of a rollout and its steps have their own events.
 #[must_use]
 pub fn transition(old: &[Condition], new: &[DesiredCondition]) -> Option<Transition> {
-    use FleetReason::{AwaitingContinue, Paused, Progressing, RollingOut, RolloutAborted, WaitingForAgents};
+    use FleetReason::{AwaitingContinue, Frozen, Paused, Progressing, RollingOut, RolloutAborted, WaitingForAgents};
     let old = find(old, ConditionType::Ready);
     let new = new.iter().find(|new| new.condition == ConditionType::Ready)?;
     let is_same_status = old.is_some_and(|old| old.status == new.status.as_str());
     let is_same_reason = old.is_some_and(|old| old.reason == new.reason);
     let is_in = |reasons: &[FleetReason], name: &str| reasons.iter().any(|reason| reason.declaration().name == name);
-    let is_resumed = old.is_some_and(|old| is_in(&[Paused, WaitingForAgents], &old.reason));
+    let is_resumed = old.is_some_and(|old| is_in(&[Frozen, Paused, WaitingForAgents], &old.reason));
     if is_same_status && is_same_reason || is_in(&[Progressing, RollingOut], new.reason) && !is_resumed {
         return None;
     }
-    let is_expected =
-        is_in(&[Progressing, RollingOut, WaitingForAgents, Paused, AwaitingContinue, RolloutAborted], new.reason);
+    let is_expected = is_in(
+        &[Progressing, RollingOut, WaitingForAgents, Frozen, Paused, AwaitingContinue, RolloutAborted],
+        new.reason,
+    );
     let is_ready = new.status != ConditionStatus::False;
     let severity = if is_ready || is_expected { Severity::Normal } else { Severity::Warning };
     let is_reported = !is_ready || old.is_some() && !is_same_status;

@@ -1,6 +1,6 @@
 //! Finds, watches and changes objects in the cluster.
 //!
-//! Without `--namespace`, commands that only read search all namespaces. Commands that write never leave the namespace
+//! Without `--namespace`, commands that only read search all namespaces. Commands that write use the namespace
 //! of the context, so that they cannot change another team's object with the same name.
 
 use std::{fmt::Debug, path::PathBuf, sync::Arc};
@@ -34,7 +34,7 @@ pub(crate) struct ClusterArguments {
     /// The namespace. Default: all for commands that only read, otherwise the namespace of the context.
     #[arg(short, long, global = true)]
     pub namespace: Option<String>,
-    /// Read all namespaces, and fail if that is not permitted.
+    /// Use all namespaces, and fail if that is not permitted.
     #[arg(short = 'A', long, global = true)]
     all_namespaces: bool,
     /// The kubeconfig context.
@@ -85,6 +85,11 @@ impl<'a> Cluster<'a> {
     pub fn writable<K: NamespacedKind>(&self) -> Result<Api<K>> {
         ensure!(!self.arguments.all_namespaces, "this command works in one namespace; use -n instead of -A");
         Ok(Api::namespaced(self.client.clone(), self.namespace()))
+    }
+
+    /// Returns the API for a command that writes, and that accepts `--all-namespaces`.
+    pub fn requested<K: NamespacedKind>(&self) -> Api<K> {
+        self.writable().unwrap_or_else(|_| Api::all(self.client.clone()))
     }
 
     /// Returns the API for a command that only reads.

@@ -8,6 +8,7 @@ mod cluster;
 mod diff;
 mod enroll;
 mod explain;
+mod freeze;
 mod restart;
 mod rollout;
 mod status;
@@ -39,6 +40,10 @@ enum PluginCommand {
     /// Follow and control the rollout of a fleet.
     #[command(subcommand)]
     Rollout(rollout::RolloutSubcommand),
+    /// Begin no new rollout before a time. Running rollouts, rollbacks and undo still work.
+    Freeze(freeze::FreezeArguments),
+    /// End a freeze now.
+    Unfreeze(freeze::FleetNames),
     /// Check manifests without a cluster. Exits with 1 if they contain errors.
     Validate(validate::ValidateArguments),
     /// Explain the state of an object.
@@ -69,6 +74,8 @@ async fn dispatch(PluginArguments { command, cluster }: PluginArguments) -> anyh
     match command {
         PluginCommand::Status(arguments) => status::run(&arguments, &connect.await?).await,
         PluginCommand::Rollout(command) => rollout::run(&command, &connect.await?).await,
+        PluginCommand::Freeze(it) => freeze::run(&it.fleets, Some(it.until), &connect.await?).await,
+        PluginCommand::Unfreeze(fleets) => freeze::run(&fleets, None, &connect.await?).await,
         PluginCommand::Validate(arguments) => validate::run(&arguments, cluster.namespace.as_deref()),
         PluginCommand::Explain(command) => explain::run(&command, &connect.await?).await,
         PluginCommand::Enroll(arguments) => enroll::run(&arguments, &connect.await?).await,

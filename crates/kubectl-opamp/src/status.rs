@@ -5,11 +5,13 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::builder::styling::Style;
 use futures::StreamExt as _;
+use jiff::Timestamp;
 use kube::ResourceExt as _;
 use opamp_operator::api::{
     agent::Agent,
     agent_fleet::{AgentFleet, AgentFleetStatus},
     condition::{self, ConditionType},
+    freeze::Freeze,
     reasons::{FleetReason, ReadinessReason as _},
 };
 
@@ -97,6 +99,9 @@ impl<'a> FleetSummary<'a> {
             Some(FleetReason::Progressing | FleetReason::RollingOut) => (FleetHealth::InProgress, String::new()),
             Some(FleetReason::WaitingForAgents) => (FleetHealth::InProgress, format!("Wait, or: {}", run("promote"))),
             Some(FleetReason::Paused) => (FleetHealth::InProgress, run("resume")),
+            Some(FleetReason::Frozen) => {
+                (FleetHealth::InProgress, format!("Wait, or: kubectl opamp unfreeze {}", as_arguments(fleet)))
+            }
             Some(FleetReason::AwaitingContinue) => (FleetHealth::InProgress, run("continue")),
             Some(FleetReason::RolledBack | FleetReason::RolloutHalted | FleetReason::RolloutAborted) => {
                 (FleetHealth::Faulty, format!("Correct the configuration, or: {}", run("retry")))
@@ -151,7 +156,7 @@ fn details(fleet: &AgentFleet) -> Vec<String> {
     let (summary, status) = (FleetSummary::of(fleet), fleet.status.clone().unwrap_or_default());
     let mut lines: Vec<_> = failures(&status).map(|failure| format!("Failed: {failure}")).collect();
     lines.extend(status.warnings.iter().map(|warning| format!("Warning: {warning}")));
-    if summary.health != FleetHealth::Ready {
+    if summary.health != FleetHealth::Ready || Freeze::of(fleet, Timestamp::now()).is_some() {
         lines.insert(0, summary.message);
     }
     if !summary.remedy.is_empty() {

@@ -56,6 +56,7 @@ fn running_rollout_is_not_a_fault() {
         ("Completed", 3, FleetHealth::InProgress),
         ("RollingOut", 2, FleetHealth::InProgress),
         ("Paused", 2, FleetHealth::InProgress),
+        ("Frozen", 2, FleetHealth::InProgress),
         ("RolledBack", 2, FleetHealth::Faulty),
         ("RemoteConfigNotReady", 2, FleetHealth::Faulty),
         ("FromANewerOperator", 2, FleetHealth::Faulty),

@@ -90,6 +90,9 @@ readiness_reasons! {
         WaitingForAgents is Reconciling => "Wait for the agents. If they will not return, promote the revision with the command in the message.",
         /// A change waits because `spec.rollout.paused` is true.
         Paused is NotReady => "Set `spec.rollout.paused` to false.",
+        /// A change waits until the time in the annotation
+        /// `opamp.dev/freeze-until`, or because its value is not a time.
+        Frozen is NotReady => "Wait; the rollout begins by itself. Or correct or remove the annotation.",
         /// The agents of a step with `soak: Manual` have succeeded.
         AwaitingContinue is NotReady => "Check the agents, then continue with the command in the message.",
         /// The update has failed, and all agents return to the current revision.
@@ -164,6 +167,8 @@ readiness_reasons! {
         /// A fleet in `status.fleets` has not rolled out these files yet. The
         /// message says what it is waiting for.
         RollingOut is Reconciling => "Wait; the conditions of the fleet show the progress.",
+        /// A fleet in `status.fleets` rolls out these files after its freeze.
+        Frozen is NotReady => "Wait, or remove the annotation `opamp.dev/freeze-until` from the fleet.",
         /// A file or value refers to a ConfigMap, a Secret or a key that does
         /// not exist.
         ReferenceNotFound is Reconciling => "Create the missing object or key, or correct the reference. The operator notices the change by itself.",

@@ -112,10 +112,13 @@ fn not_ready_reason(
         let accepted_at =
             ready.filter(|_| previous.fleets.contains(&it.name)).map(|ready| ready.last_transition_time.0);
         let (reason, why) = match (&it.verdict, accepted_at) {
-            (RolloutVerdict::Accepted, _) | (RolloutVerdict::Pending(_), Some(_)) => return None,
+            (RolloutVerdict::Accepted, _) | (RolloutVerdict::Pending(_) | RolloutVerdict::Frozen(_), Some(_)) => {
+                return None;
+            }
             (RolloutVerdict::Rejected(_), Some(time)) if it.rollout_started_at > Some(time) => return None,
             (RolloutVerdict::Rejected(why), _) => (RemoteConfigReason::AgentsFailed, why),
             (RolloutVerdict::Pending(why), None) => (RemoteConfigReason::RollingOut, why),
+            (RolloutVerdict::Frozen(why), None) => (RemoteConfigReason::Frozen, why),
         };
         Some((reason, format!("fleet {}: {why}", it.name)))
     });
@@ -234,6 +237,7 @@ mod tests {
         let new = json!({"observedGeneration": -1});
         for (case, verdicts, expected, message) in [
             ("no fleet", vec![], &["Ready=Valid"][..], ""),
+            ("frozen", vec![RolloutVerdict::Frozen("until May".into())], &["Ready=Frozen"], "fleet a: until May"),
             ("all accept", vec![Accepted, Accepted], &["Ready=Valid"], ""),
             (
                 "one has not answered",

@@ -2,9 +2,11 @@
 //! with a reason.
 
 use anyhow::{Context as _, Result, bail, ensure};
+use jiff::Timestamp;
 use kube::ResourceExt as _;
 use opamp_operator::api::{
-    agent_fleet::AgentFleet,
+    agent_fleet::{AgentFleet, RevisionOutcome},
+    freeze::Freeze,
     rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutPhase, RolloutStatus, RolloutVerb},
 };
 use serde_json::{Value, json};
@@ -54,6 +56,9 @@ fn command(verb: RolloutVerb, fleet: &AgentFleet) -> Result<RolloutCommand> {
         (_, RolloutVerb::Abort) => {}
         (_, RolloutVerb::Continue(_) | RolloutVerb::Promote | RolloutVerb::Retry) => ensure_not_paused(fleet)?,
     }
+    if verb.starts_attempt(rollout.phase) {
+        ensure_not_frozen(fleet)?;
+    }
     Ok(RolloutCommand { verb, attempt: rollout.attempt })
 }
 
@@ -73,6 +78,10 @@ pub(super) fn undo(revision: Option<&str>, fleet: &AgentFleet) -> Result<Value> 
         revision.with_context(|| format!("fleet {} keeps no earlier completed revision", fleet.name_any()))?;
     if Some(revision) != current {
         ensure_not_paused(fleet)?;
+        let mut records = fleet.status.iter().flat_map(|status| &status.revisions);
+        if !records.any(|it| it.hash.starts_with(revision) && it.outcome == RevisionOutcome::Completed) {
+            ensure_not_frozen(fleet)?;
+        }
     }
     Ok(json!({"spec": {"revision": revision}}))
 }
@@ -84,4 +93,9 @@ fn ensure_not_paused(fleet: &AgentFleet) -> Result<()> {
         as_arguments(fleet)
     );
     Ok(())
+}
+
+fn ensure_not_frozen(fleet: &AgentFleet) -> Result<()> {
+    let Some(freeze) = Freeze::of(fleet, Timestamp::now()) else { return Ok(()) };
+    bail!("{freeze}; first run: kubectl opamp unfreeze {}", as_arguments(fleet))
 }

@@ -85,3 +85,13 @@ fn docs_show_the_real_view() {
         &[page.to_string().replace("shops", "telemetry").trim_end()],
     );
 }
+
+#[test]
+fn frozen_fleet_refuses_another_attempt_but_not_an_undo() {
+    let mut fleet = rolling("RolledBack", "");
+    fleet.metadata.annotations = Some([("opamp.dev/freeze-until".into(), "2999-01-01".into())].into());
+    for patch in [annotate(RolloutVerb::Retry, &fleet), undo(Some("77aa0e1944"), &fleet)] {
+        assert_contains(&text(patch), &["until 2999-01-01T00:00:00Z; first run: kubectl opamp unfreeze edge"]);
+    }
+    assert!(undo(Some("10216253cf"), &fleet).is_ok());
+}

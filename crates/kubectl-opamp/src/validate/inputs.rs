@@ -5,10 +5,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use jiff::Timestamp;
 use kube::{Resource, ResourceExt as _};
 use opamp_operator::{
     api::{
-        agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings,
+        agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings, freeze::Freeze,
         remote_config::RemoteConfig,
     },
     revisions::{
@@ -43,6 +44,9 @@ pub(super) fn check(manifests: &mut [Manifest<'_>]) {
     let references = with_placeholders(&references);
     for manifest in manifests {
         let Some(fleet) = decode::<AgentFleet>(manifest) else { continue };
+        if let Some(freeze @ Freeze::Invalid) = Freeze::of(&fleet, Timestamp::MAX) {
+            manifest.reject("metadata.annotations", &freeze.to_string());
+        }
         let line = manifest.line("spec");
         match compile(&fleet.spec, &named, &references, SecretContent::Offered) {
             Ok(compiled) => {

@@ -64,6 +64,7 @@ fn reports_each_mistake_once_with_its_line() {
         ("format:", "fromat:", "13: error: RemoteConfig base: spec.fromat: unknown field"),
         ("name: edge", "name: edge, lables: {}", "3: error: AgentFleet edge: metadata.lables: unknown field"),
         ("name: edge", "name: Edge", "3: error: AgentFleet Edge: metadata.name: must be"),
+        ("edge}", "edge, annotations: {opamp.dev/freeze-until: May}}", "3: error: AgentFleet edge: metadata.ann"),
         ("AgentFleet", "Fleet", "2: error: Fleet edge: kind: opamp.dev/v1alpha1 has no such kind"),
         ("selector: {}", "selector: {matchAttributes: {a: yes}}", "5: error: AgentFleet edge: spec.selector.match"),
         ("b.yaml", "../b", "19: error: RemoteConfig base: spec.files[1].name: name: .. is not allowed"),

@@ -26,6 +26,7 @@ use crate::{
         agent_fleet::{AgentFleet, AgentFleetStatus},
         condition::{merge, with_warnings},
         enrollment::EnrollmentMethod,
+        freeze::Freeze,
         reasons::{FleetReason, ReadinessReason as _, ResourceReadiness, readiness_conditions},
         rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutPhase},
     },
@@ -111,7 +112,8 @@ pub fn plan(
         status.warnings = warnings(fleet, compiled);
     }
     status.observed_generation = fleet.metadata.generation.unwrap_or_default();
-    let findings = readiness_conditions(&reasons(fleet, observed, &status, wanted.err().unwrap_or_default(), reason));
+    let reasons = reasons(fleet, observed, &status, wanted.err().unwrap_or_default(), reason);
+    let findings = readiness_conditions(&with_annotations(reasons, fleet, now));
     events.extend(transition(&previous.conditions, &findings));
     status.conditions = merge(&previous.conditions, findings, Some(status.observed_generation), now);
     let credentials = match observed.inputs.as_ref().map_err(Vec::as_slice) {
@@ -183,6 +185,14 @@ fn reasons(
         reasons.insert(invalid, (rollout, message));
     } else if invalid == 0 {
         reasons.push((rollout, message));
+    }
+    reasons
+}
+
+/// Adds a freeze and an invalid command to the most important message.
+fn with_annotations(mut reasons: Vec<FleetFault>, fleet: &AgentFleet, now: Timestamp) -> Vec<FleetFault> {
+    if let (Some((_, message)), Some(freeze)) = (reasons.first_mut(), Freeze::of(fleet, now)) {
+        *message = format!("{freeze}; {message}");
     }
     let command = fleet.annotations().get(ROLLOUT_ANNOTATION).map(|text| text.parse::<RolloutCommand>());
     if let (Some((_, message)), Some(Err(error))) = (reasons.first_mut(), command) {

@@ -43,6 +43,11 @@ pub(super) fn is_previous(status: &AgentFleetStatus, hash: &str) -> bool {
     previous.is_some_and(|record| record.hash == hash)
 }
 
+/// Returns whether the last rollout of this revision was completed.
+pub(super) fn is_completed(status: &AgentFleetStatus, hash: &str) -> bool {
+    status.revisions.iter().any(|record| record.hash == hash && record.outcome == RevisionOutcome::Completed)
+}
+
 /// Records that a user has undone the current revision. If it comes back, it must use the steps.
 pub(super) fn supersede_current(status: &mut AgentFleetStatus) {
     let current = status.current_revision.as_deref();

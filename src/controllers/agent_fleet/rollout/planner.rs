@@ -18,6 +18,7 @@ use crate::{
         agent_fleet::{AgentFleet, AgentFleetStatus, RevisionOutcome},
         condition::{ConditionType, find},
         duration,
+        freeze::Freeze,
         reasons::FleetReason,
         rollout::{
             FailurePolicy, ROLLOUT_ANNOTATION, RolloutCommand, RolloutCounts, RolloutPhase, RolloutStatus, RolloutStep,
@@ -95,15 +96,17 @@ impl RolloutPlanner<'_> {
             let started_at = Some(Time(self.now));
             self.rollout = RolloutStatus { epoch: self.rollout.epoch, started_at, ..RolloutStatus::default() };
             self.complete();
-        } else if self.may_add_agents() {
+        } else if self.may_add_agents() && (!self.is_frozen() || self.is_going_back(wanted)) {
             let is_undo = history::is_previous(&self.status, wanted);
+            if is_undo || self.is_frozen() {
+                history::supersede_current(&mut self.status);
+            }
             history::set_update(&mut self.status, wanted, self.inputs.commit, self.now);
             self.inputs.concerned = self.inputs.members.is_empty().then_some(&[]);
             let revision = self.status.with_commit(self.update());
             self.report("RevisionCreated", format!("the rollout of revision {revision} has started"));
             self.start_attempt();
             if is_undo {
-                history::supersede_current(&mut self.status);
                 self.promote();
             }
         }
@@ -115,6 +118,16 @@ impl RolloutPlanner<'_> {
 
     fn may_add_agents(&self) -> bool {
         !self.fleet.spec.rollout.paused && self.inputs.wanted.is_some()
+    }
+
+    fn is_frozen(&self) -> bool {
+        Freeze::of(self.fleet, self.now).is_some()
+    }
+
+    /// Returns whether a user has reverted the last change, or has pinned a revision that has worked before.
+    fn is_going_back(&self, wanted: &str) -> bool {
+        history::is_previous(&self.status, wanted)
+            || self.fleet.spec.revision.is_some() && history::is_completed(&self.status, wanted)
     }
 
     fn start_attempt(&mut self) {
@@ -150,7 +163,7 @@ impl RolloutPlanner<'_> {
 
     fn follow_command(&mut self) {
         let is_rolled_back = self.rollout.phase == RolloutPhase::RolledBack;
-        match self.command() {
+        match self.command().filter(|verb| !(self.is_frozen() && verb.starts_attempt(self.rollout.phase))) {
             Some(RolloutVerb::Abort) if !is_rolled_back => self.roll_back(RevisionOutcome::Aborted),
             Some(RolloutVerb::Retry) => self.start_attempt(),
             Some(RolloutVerb::Promote) if is_rolled_back => {
@@ -339,6 +352,7 @@ impl RolloutPlanner<'_> {
     /// Counts the members against the planned status, and chooses the reason of `Ready`.
     fn finish(self, waiting: Option<FleetReason>) -> RolloutPlan {
         let is_paused = self.fleet.spec.rollout.paused && (waiting.is_some() || self.has_new_content());
+        let is_frozen = self.is_frozen() && self.has_new_content();
         let Self { fleet, inputs, now, mut status, rollout, events, deadline } = self;
         let (phase, failed) = (rollout.phase, rollout.agents.failed);
         status.rollout = (rollout.epoch > 0).then_some(rollout);
@@ -355,6 +369,8 @@ impl RolloutPlanner<'_> {
             }
             RolloutPhase::RolledBack => FleetReason::RolledBack,
             RolloutPhase::Completed if counters.counts.failed > tolerated => FleetReason::AgentsFailed,
+            // A freeze can last for weeks, so it must not hide a failure.
+            RolloutPhase::Completed if is_frozen => FleetReason::Frozen,
             RolloutPhase::Completed => FleetReason::Completed,
         };
         if phase == RolloutPhase::Completed {

@@ -6,6 +6,7 @@ use crate::{
     api::{
         agent_fleet::{AgentFailure, AgentFleet, AgentFleetStatus},
         condition::{ConditionType, find},
+        freeze::FREEZE_ANNOTATION,
         reasons::{FleetReason, ReadinessReason as _},
         rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutCounts, RolloutPhase, RolloutStatus, RolloutVerb},
     },
@@ -27,6 +28,9 @@ pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatu
     let progress = format!("{revision}, step {}: {counts}", rollout.step.replace('/', " of "));
     match (rollout.phase, reason) {
         (_, FleetReason::Paused) => "a change is waiting; to roll it out, set spec.rollout.paused to false".into(),
+        (_, FleetReason::Frozen) => {
+            format!("a change is waiting; to roll it out now, remove annotation {FREEZE_ANNOTATION}")
+        }
         (_, FleetReason::Progressing) => format!("{revision}: finding the agents whose offer changes"),
         (_, FleetReason::WaitingForAgents) => {
             let promote = run(RolloutVerb::Promote);
@@ -76,6 +80,8 @@ pub enum RolloutVerdict {
     Accepted,
     /// The response is not known yet. Contains what the fleet is waiting for.
     Pending(String),
+    /// The rollout begins after a freeze. Contains the explanation.
+    Frozen(String),
     /// Too many members reject them, or a user has aborted their rollout. Contains the explanation.
     Rejected(String),
 }
@@ -95,7 +101,14 @@ impl RolloutVerdict {
             }
         };
         if hash != status.update_revision {
-            return Self::Pending("spec.rollout.paused or spec.revision prevents the rollout".into());
+            return match find(&status.conditions, ConditionType::Ready) {
+                Some(ready) if ready.reason == FleetReason::Frozen.declaration().name => {
+                    Self::Frozen(ready.message.clone())
+                }
+                Some(_) | None => {
+                    Self::Pending("a freeze, spec.rollout.paused or spec.revision prevents the rollout".into())
+                }
+            };
         }
         let stalled = find(&status.conditions, ConditionType::Stalled).map(|condition| &*condition.reason);
         let mut rejections = [AgentsFailed, RolledBack, RolloutAborted, RolloutHalted].into_iter();

@@ -11,6 +11,8 @@ tests:
   healthStatus: {status: Progressing, message: "no agent is connected"}
 - inputPath: testdata/paused.yaml
   healthStatus: {status: Suspended, message: "the rollout is paused"}
+- inputPath: testdata/frozen.yaml
+  healthStatus: {status: Suspended, message: "new rollouts are frozen"}
 - inputPath: testdata/awaiting_continue.yaml
   healthStatus: {status: Suspended, message: "step 2 waits for a user"}
 - inputPath: testdata/rolled_back.yaml

@@ -1,6 +1,7 @@
 //! Tests the planner with a simulated fleet.
 
 mod bug_reports;
+mod freeze;
 mod model;
 mod rules;
 mod simulation;
