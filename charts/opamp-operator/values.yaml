@@ -97,6 +97,8 @@ rbac:
   create: true
   # Allow the operator to request the certificates of agents from cert-manager.
   certManager: false
+  # Further namespaces in which the operator may report the refusals of agents as Events of their pods. They must exist.
+  podEventNamespaces: []
   # Extend the roles view, edit and admin, and create a role for users who approve agents.
   userRoles: true
 # Only users with the verb `approve` may approve, deny and revoke agents.

@@ -22,6 +22,7 @@ mod inputs;
 mod keyed_controller;
 mod metrics;
 pub mod namespace_check;
+mod pod_events;
 mod remote_config;
 mod runtime;
 mod status_update;
@@ -107,5 +108,6 @@ async fn run_controllers(context: Arc<LeaderContext>, watches: InputWatches) {
         connection_settings::run(&context),
         agent_package::run(&context),
         agent_cleanup::run(&context),
+        pod_events::run(&context.replica),
     );
 }

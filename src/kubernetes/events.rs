@@ -1,6 +1,6 @@
 //! Publishes events on objects that users create: one for each transition of a condition, not one for each heartbeat.
 //!
-//! There are no events on single agents: ten thousand agents would cause ten thousand writes outside of every budget.
+//! There are no events on Agent objects: ten thousand agents would cause ten thousand writes outside of every budget.
 //! The conditions show the current state; an event only shows when it began.
 
 use std::time::Duration;

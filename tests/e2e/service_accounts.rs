@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 use crate::harness::{
     Kind, Scenario,
     caller::{BOTH, Caller},
+    remote_config,
     scripted::{full_report, new_uid, uid_text},
+    swarm::agents,
     wait_for,
 };
 
@@ -208,6 +210,32 @@ async fn service_account_limits_the_fleets_that_agent_attributes_can_select() {
         } else {
             Err(shown["status"].to_string())
         }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusal_of_an_agent_appears_in_the_description_of_its_pod() {
+    let scenario = Scenario::begin("pod-events").await;
+    let kubectl = |line: &str| {
+        scenario
+            .cluster
+            .kubectl(&["-n", &scenario.namespace].into_iter().chain(line.split(' ')).collect::<Vec<_>>(), "")
+    };
+    kubectl("create serviceaccount collector");
+    kubectl(r#"run collector-0 --image=none --overrides={"spec":{"serviceAccountName":"collector"}}"#);
+    let token =
+        kubectl("create token collector --audience=opamp.dev --bound-object-kind=Pod --bound-object-name=collector-0");
+    let mut home = fleet("home", &json!([]));
+    home["spec"]["remoteConfigs"] = json!([{"name": "base"}]);
+    scenario.apply(&[remote_config("base").file("a.yaml", "level: wrong\n").build(), home]);
+    let operator = scenario.tls_replica("replica-0", &[]).await;
+    scenario.fleet_counts("home", &[("matched", 0)], 3 * SOON).await;
+    let agent = agents(1, "home").trusting(&scenario.ca().await).with("-refuse", "wrong");
+    let _swarm = agent.header("Authorization", &format!("Bearer {}", token.trim())).start(&operator.websocket());
+    wait_for("the pod has the Event", 3 * SOON, async || {
+        let text = kubectl("describe pod collector-0");
+        if text.contains("ConfigFailed") && text.contains("cannot run revision") { Ok(()) } else { Err(text) }
     })
     .await;
 }

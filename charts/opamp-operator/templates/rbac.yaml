@@ -13,6 +13,9 @@ metadata:
 {{- include "opamp-operator.grant" (dict "root" . "rules" "fleets" "namespaces" (include "opamp-operator.namespaces" .)) }}
 {{- include "opamp-operator.grant" (dict "root" . "rules" "own-namespace" "namespaces" .Release.Namespace) }}
 {{- include "opamp-operator.grant" (dict "root" . "rules" "token-review" "namespaces" "") }}
+{{- with .Values.rbac.podEventNamespaces }}
+{{- include "opamp-operator.grant" (dict "root" $ "rules" "pod-events" "namespaces" (uniq . | join ",")) }}
+{{- end }}
 {{- if .Values.watchAllNamespaces }}
 {{- include "opamp-operator.grant" (dict "root" . "rules" "other-operators" "namespaces" "") }}
 {{- end }}

@@ -96,6 +96,10 @@
   expect:
     PrometheusRule/opamp-system/opamp-operator spec.groups.0.rules.0.expr: absent(up{job="opamp-operator",namespace="opamp-system"} == 1)
     PrometheusRule/opamp-system/opamp-operator spec.groups.0.rules.0.annotations.runbook_url: https://example.com/runbook#opampoperatordown
+- it: grants only Events in the namespaces of further pods
+  values: {rbac: {podEventNamespaces: [shop]}}
+  expect:
+    Role/shop/opamp-operator-pod-events rules: [{apiGroups: [events.k8s.io], resources: [events], verbs: [create]}]
 - it: does not evaluate templates in extra objects
   values: {extraObjects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: extra}, data: {file: "{{ agent.uid }}"}}]}
   expect:

@@ -21,7 +21,7 @@ prometheus:
   rules: {enabled: true, labels: {release: monitoring}}
   dashboard: {enabled: true}
 serviceAccount: {name: custom, annotations: {example.com/role: operator}}
-rbac: {certManager: true}
+rbac: {certManager: true, podEventNamespaces: [default]}
 podAnnotations: {example.com/owner: platform}
 podLabels: {team: platform}
 priorityClassName: system-cluster-critical
