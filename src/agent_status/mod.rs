@@ -11,6 +11,7 @@ pub mod agent_summary;
 pub mod agent_view;
 mod backoff;
 pub mod commands;
+mod component_names;
 pub(crate) mod conditions;
 pub mod deleted_revoked_agents;
 pub mod disconnected;

@@ -186,6 +186,7 @@ impl AgentWrite<'_> {
     async fn write(&mut self, view: &AgentView) -> Result<ControlFlow<()>> {
         let (api, name) = (self.api(&view.namespace), self.uid.to_string());
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
+        self.context.writer.component_names.add(view);
         let (wanted, new_uid) = self.wanted_status(view);
         if let Some(new_uid) = new_uid {
             Box::pin(self.create_successor(view, new_uid)).await?;

@@ -19,6 +19,7 @@ use super::{
     acknowledged_agents::AcknowledgedAgents,
     agent_cache::AgentCache,
     agent_view::AgentView,
+    component_names::ComponentNames,
     metrics::StatusWriterMetrics,
     object_limit::{ObjectLimits, ObjectQuota},
     queue::{Urgency, WriteQueue, WriteScope},
@@ -94,6 +95,7 @@ pub(super) struct StatusWriterInner {
     pub(super) own_namespace: String,
     pub(super) metrics: StatusWriterMetrics,
     pub(super) log_limiter: LogLimiter<(), ()>,
+    pub(super) component_names: ComponentNames,
     wake: Notify,
 }
 
@@ -119,6 +121,7 @@ impl StatusWriter {
                 own_namespace: own_namespace.into(),
                 metrics,
                 log_limiter: LogLimiter::default(),
+                component_names: ComponentNames::default(),
                 wake: Notify::new(),
             }),
         }
@@ -153,6 +156,11 @@ impl StatusWriter {
     pub fn pending_writes(&self) -> usize {
         let queue = self.shared.queue.lock();
         queue.waiting() + queue.in_flight()
+    }
+
+    /// Publishes the names of the agents' components until the future is dropped.
+    pub async fn publish_component_names(self, client: Client) {
+        self.shared.component_names.run(&client, &self.shared.requests).await;
     }
 
     /// Writes until the future is dropped. Call it once, with a client that does not retry. The first write waits until

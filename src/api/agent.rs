@@ -407,6 +407,9 @@ pub struct SecretName {
     pub name: String,
 }
 
+/// The ConfigMap with the names of the components that the agents of its namespace report.
+pub const COMPONENTS_CONFIG_MAP: &str = "opamp-components";
+
 /// The components that an agent reports as available.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -420,4 +423,9 @@ pub struct AvailableComponentsStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0))]
     pub count: Option<i64>,
+    /// The key under which the ConfigMap `opamp-components` in this namespace
+    /// lists the names of the components. Absent until the agent has sent them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 64))]
+    pub names_key: Option<String>,
 }

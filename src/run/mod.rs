@@ -289,6 +289,7 @@ impl ServingParts {
             OperatorTask::start_future("cache of Agents", failure, cache_agents),
             OperatorTask::start("fleets", failure, |stop| fleet_watcher.run(stop)),
             OperatorTask::start_future("status writer", failure, write_status),
+            OperatorTask::start_future("components", failure, writer.clone().publish_component_names(client.clone())),
             OperatorTask::start_future("effective configurations", failure, store_configs),
             OperatorTask::start("bridge", failure, |stop| Arc::clone(bridge).run(stop)),
         ]

@@ -21,6 +21,7 @@ use opamp::{
 use self::connection_status::{certificate, connection_settings};
 use super::{
     agent_view::{AgentView, EffectiveConfigTextView, EffectiveConfigView, FleetOfferView, LivenessView},
+    component_names::names_key,
     conditions::desired_conditions,
     from_status,
     packages::reported_packages,
@@ -87,9 +88,7 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
             .unwrap_or_default(),
         connection_settings: connection_settings(view, &record, previous),
         certificate: certificate(view, previous, context.now),
-        available_components: available_components(&record).or_else(|| {
-            previous.available_components.clone().filter(|_| reports(Capability::ReportsAvailableComponents))
-        }),
+        available_components: available_components(&record, previous),
         custom_capabilities: custom_capabilities(view, previous),
         // The view comes from the cache, which may be older than the status.
         reoffer: (view.reoffer_granted.max(previous.reoffer.as_ref().map(|last| last.requested_at.0)))
@@ -216,11 +215,15 @@ fn effective_config(view: &AgentView, record: &AgentRecord, previous: &AgentStat
     Some(status)
 }
 
-fn available_components(record: &AgentRecord) -> Option<AvailableComponentsStatus> {
-    record.available_components.as_ref().map(|components| AvailableComponentsStatus {
-        hash: encoding::hex(&components.hash),
-        count: components.count.map(count),
-    })
+fn available_components(record: &AgentRecord, previous: &AgentStatus) -> Option<AvailableComponentsStatus> {
+    let kept = previous
+        .available_components
+        .clone()
+        .filter(|_| record.capabilities.has(Capability::ReportsAvailableComponents));
+    let Some(components) = &record.available_components else { return kept };
+    let hash = encoding::hex(&components.hash);
+    let names_key = components.names.as_deref().map(names_key).or_else(|| kept.filter(|it| it.hash == hash)?.names_key);
+    Some(AvailableComponentsStatus { hash, count: components.count.map(count), names_key })
 }
 
 fn conditions(

@@ -143,6 +143,9 @@ func (a *agent) startClient(ctx context.Context, c client.OpAMPClient, status *p
 	if err := c.SetHealth(a.health(true, "")); err != nil {
 		return err
 	}
+	if err := a.announceComponents(c); err != nil {
+		return err
+	}
 	capabilities := a.capabilities()
 	if err := c.SetCapabilities(&capabilities); err != nil {
 		return err
@@ -196,10 +199,26 @@ func (a *agent) stop() error {
 	return c.Stop(ctx)
 }
 
+// announceComponents uses one hash for all lists, because the server must not rely on it.
+func (a *agent) announceComponents(c client.OpAMPClient) error {
+	if a.options.exporters == "" {
+		return nil
+	}
+	exporters := map[string]*protobufs.ComponentDetails{}
+	for _, name := range strings.Split(a.options.exporters, ",") {
+		exporters[name] = &protobufs.ComponentDetails{}
+	}
+	components := map[string]*protobufs.ComponentDetails{"exporters": {SubComponentMap: exporters}}
+	return c.SetAvailableComponents(&protobufs.AvailableComponents{Hash: []byte("same"), Components: components})
+}
+
 func (a *agent) capabilities() protobufs.AgentCapabilities {
 	set := protobufs.AgentCapabilities_AgentCapabilities_ReportsStatus |
 		protobufs.AgentCapabilities_AgentCapabilities_ReportsHealth |
 		protobufs.AgentCapabilities_AgentCapabilities_ReportsHeartbeat
+	if a.options.exporters != "" {
+		set |= protobufs.AgentCapabilities_AgentCapabilities_ReportsAvailableComponents
+	}
 	if !a.options.behaviour.noConfig {
 		set |= protobufs.AgentCapabilities_AgentCapabilities_AcceptsRemoteConfig |
 			protobufs.AgentCapabilities_AgentCapabilities_ReportsRemoteConfig |

@@ -73,6 +73,7 @@ type options struct {
 	seed           string
 	startRate      int
 	custom         string
+	exporters      string
 	heartbeat      time.Duration
 	identifying    attributes
 	nonIdentifying attributes
@@ -127,6 +128,7 @@ func parse(arguments []string) (options, error) {
 	set.StringVar(&o.seed, "seed", "agents", "instance uids are made from this and the agent's number")
 	set.IntVar(&o.startRate, "start-rate", 0, "agents started a second; 0: all at once")
 	set.StringVar(&o.custom, "custom", "", "custom capabilities, separated by commas")
+	set.StringVar(&o.exporters, "exporters", "", "available exporters, separated by commas; default: report no components")
 	set.DurationVar(&o.heartbeat, "heartbeat", 30*time.Second, "heartbeat interval, over HTTP the poll interval")
 	set.Var(&o.identifying, "identifying", "identifying attribute key=value; may be repeated (default service.name=otelcol and the uid as service.instance.id)")
 	set.Var(&o.nonIdentifying, "non-identifying", "non-identifying attribute key=value; may be repeated")
