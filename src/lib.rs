@@ -17,6 +17,7 @@
 //! | [`effective_configs`] | the configurations that agents report, redacted and stored in Secrets |
 //! | [`authentication`] | credential → identity; the limit on failed attempts; the audit log |
 //! | [`controllers`] | one controller for each kind of object that users create; they run only on the leader |
+//! | [`forecast`] | what a change would do to fleets and agents, for `kubectl opamp plan` |
 //! | [`bridge`] | agents connected to this replica: sessions, access, offers |
 //! | [`custom_messages`] | custom messages over HTTP: from agents to sinks, and from clients to agents |
 
@@ -30,6 +31,7 @@ mod controllers;
 mod custom_messages;
 mod effective_configs;
 pub mod fleets;
+pub mod forecast;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod kubernetes;

@@ -11,7 +11,7 @@
 
 mod agent_certificate;
 mod agent_cleanup;
-mod agent_fleet;
+pub(crate) mod agent_fleet;
 mod agent_package;
 mod apply;
 mod certificate_authority;

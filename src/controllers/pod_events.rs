@@ -31,7 +31,7 @@ pub(super) async fn run(context: &Context) {
     // A rollback soon removes a refusal from the status, so this part must not wait for the API server.
     let observe = changes.flat_map(stream::iter).for_each(|change| {
         match change.after {
-            Some(agent) => drop(reported.record(&agent).map(|event| sender.try_send(event))),
+            Some(agent) => drop(reported.record(&agent).map(|event| sender.try_send(event).ok())),
             None => drop(reported.0.remove(&change.uid)),
         }
         ready(())

@@ -6,8 +6,10 @@ use std::{
     sync::Arc,
 };
 
+use kube::core::ObjectMeta;
+
 use super::{
-    connection_settings::{RevisionConnectionSettings, SourceReference, to_revision_settings},
+    connection_settings::{CredentialUse, RevisionConnectionSettings, SourceReference, to_revision_settings},
     packages::{compile_packages, package_references},
     references::ResolvedReferences,
     revision::{MAX_ENTRIES, Revision, RevisionEntry, RevisionPackage, SecretContent},
@@ -72,6 +74,15 @@ pub struct NamedInputs {
     pub packages: BTreeMap<String, Arc<AgentPackage>>,
 }
 
+impl NamedInputs {
+    /// Returns the metadata of all objects.
+    pub fn metadata(&self) -> impl Iterator<Item = &ObjectMeta> {
+        (self.remote_configs.values().map(|it| &it.metadata))
+            .chain(self.connection_settings.values().map(|it| &it.metadata))
+            .chain(self.packages.values().map(|it| &it.metadata))
+    }
+}
+
 /// A valid revision.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Compiled {
@@ -84,6 +95,14 @@ pub struct Compiled {
     pub packages: Vec<RevisionPackage>,
     /// Possible mistakes in the inputs.
     pub warnings: Vec<Warning>,
+}
+
+impl Compiled {
+    /// Returns the fields of the revision that refer to credentials.
+    pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
+        let of_settings = self.settings.iter().flat_map(RevisionConnectionSettings::credential_uses);
+        of_settings.chain(self.packages.iter().flat_map(RevisionPackage::credential_uses))
+    }
 }
 
 /// A fault in the inputs, as the reason and message of a condition. The message never quotes content from a Secret.

@@ -28,6 +28,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "certificates",
         ],
     ),
+    ("forecast", &["api", "kubernetes", "revisions", "fleets", "agent_status", "effective_configs", "controllers"]),
     (
         "bridge",
         &[

@@ -24,6 +24,7 @@ mod memory;
 mod outage;
 mod own_telemetry;
 mod packages;
+mod plan;
 mod plugin;
 mod remote_configs;
 mod renewals;

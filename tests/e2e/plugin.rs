@@ -14,7 +14,7 @@ use crate::harness::{Kind, Reached, Scenario, fleet, remote_config, resources::t
 const SOON: Duration = Duration::from_secs(60);
 
 /// The plugin in a namespace of a test.
-struct Plugin<'a>(&'a Scenario, &'a str);
+pub struct Plugin<'a>(pub &'a Scenario, pub &'a str);
 
 impl Plugin<'_> {
     fn command(&self, arguments: &str) -> Command {
@@ -27,7 +27,7 @@ impl Plugin<'_> {
     }
 
     /// Repeats a command until it exits with this code and prints this text. Returns its standard output.
-    async fn prints(&self, arguments: &str, code: i32, expected: &str) -> String {
+    pub async fn prints(&self, arguments: &str, code: i32, expected: &str) -> String {
         wait_for(&format!("`{arguments}` prints {expected:?} and exits with {code}"), SOON, async || {
             let output = self.command(arguments).output().await.unwrap();
             let all = String::from_utf8([&*output.stdout, &*output.stderr].concat()).unwrap();

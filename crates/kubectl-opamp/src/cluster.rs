@@ -3,7 +3,7 @@
 //! Without `--namespace`, commands that only read search all namespaces. Commands that write use the namespace
 //! of the context, so that they cannot change another team's object with the same name.
 
-use std::{fmt::Debug, path::PathBuf, sync::Arc};
+use std::{env, fmt::Debug, path::PathBuf, sync::Arc};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::{StreamExt as _, future::ready, stream::BoxStream};
@@ -45,6 +45,16 @@ pub(crate) struct ClusterArguments {
     kubeconfig: Option<PathBuf>,
 }
 
+impl ClusterArguments {
+    /// Returns whether anything names a cluster. It may still be unreachable.
+    pub fn is_configured(&self) -> bool {
+        self.kubeconfig.is_some()
+            || self.context.is_some()
+            || ["KUBECONFIG", "KUBERNETES_SERVICE_HOST"].iter().any(|name| env::var_os(name).is_some())
+            || env::home_dir().is_some_and(|home| home.join(".kube/config").exists())
+    }
+}
+
 pub(crate) trait NamespacedKind:
     Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
 {
@@ -62,7 +72,7 @@ impl<K> NamespacedKind for K where
 }
 
 pub(crate) struct Cluster<'a> {
-    client: Client,
+    pub client: Client,
     arguments: &'a ClusterArguments,
 }
 
@@ -77,7 +87,7 @@ impl<'a> Cluster<'a> {
         Ok(Self { client: config.try_into()?, arguments })
     }
 
-    fn namespace(&self) -> &str {
+    pub fn namespace(&self) -> &str {
         self.arguments.namespace.as_deref().unwrap_or_else(|| self.client.default_namespace())
     }
 
@@ -164,7 +174,7 @@ pub(crate) async fn get<K: NamespacedKind>(api: &Api<K>, name: &str) -> Result<K
 }
 
 /// Lists the objects that match a field selector.
-pub(crate) async fn list<K: NamespacedKind>(api: &Api<K>, fields: &str) -> Result<Vec<K>> {
+pub(crate) async fn list<K: Clone + Debug + DeserializeOwned>(api: &Api<K>, fields: &str) -> Result<Vec<K>> {
     let (mut objects, mut parameters) = (Vec::new(), ListParams::default().fields(fields).limit(PAGE_SIZE));
     loop {
         let page = api.list(&parameters).await?;

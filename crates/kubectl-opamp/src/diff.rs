@@ -105,7 +105,7 @@ pub(crate) fn kept_revision<'a>(hash: &'a str, fleet: &AgentFleet) -> Result<&'a
     Ok(short(hash))
 }
 
-async fn load(hash: &str, fleet: &AgentFleet, cluster: &Cluster<'_>) -> Result<Revision> {
+pub(crate) async fn load(hash: &str, fleet: &AgentFleet, cluster: &Cluster<'_>) -> Result<Revision> {
     let name = revision_secret_name(&fleet.uid().unwrap_or_default(), kept_revision(hash, fleet)?);
     let secret = get(&cluster.beside(fleet), &name).await?;
     let (found, revision) = Revision::from_secret(&secret).with_context(|| format!("cannot use Secret {name}"))?;
@@ -146,7 +146,7 @@ pub(crate) fn render(old: &Revision, new: &Revision, agent: Option<&Agent>) -> R
 
 /// Replaces content from Secrets with a mark that shows whether it differs from `old`. This happens before templates
 /// are rendered, because a template can transform a secret.
-fn redact(revision: &Revision, old: &Revision) -> Revision {
+pub(crate) fn redact(revision: &Revision, old: &Revision) -> Revision {
     let mark = |is_equal| if is_equal { REDACTED } else { "[redacted, changed]" };
     let mut revision = revision.clone();
     for entry in &mut revision.entries {
@@ -175,7 +175,7 @@ fn fleet_texts(mut revision: Revision) -> Result<Texts> {
     Ok(texts)
 }
 
-fn agent_texts(mut revision: Revision, agent: &Agent) -> Result<Texts> {
+pub(crate) fn agent_texts(mut revision: Revision, agent: &Agent) -> Result<Texts> {
     // The user also wants to see a file that is not valid YAML.
     revision.entries.iter_mut().for_each(|entry| entry.format = ConfigFormat::Opaque);
     let uid = InstanceUid::from_name(&agent.name_any()).context("the name of the Agent is not an instance UID")?;
@@ -187,7 +187,7 @@ fn agent_texts(mut revision: Revision, agent: &Agent) -> Result<Texts> {
     Ok(config.unwrap_or_default().config_map.into_iter().map(|(name, file)| (name, as_text(&file.body))).collect())
 }
 
-fn as_text(body: &[u8]) -> String {
+pub(crate) fn as_text(body: &[u8]) -> String {
     std::str::from_utf8(body)
         .map_or_else(|_| format!("binary content with SHA-256 {}\n", OfferHash::of(body)), Into::into)
 }

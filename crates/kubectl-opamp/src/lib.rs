@@ -9,6 +9,7 @@ mod diff;
 mod enroll;
 mod explain;
 mod freeze;
+mod plan;
 mod restart;
 mod rollout;
 mod status;
@@ -46,6 +47,8 @@ enum PluginCommand {
     Unfreeze(freeze::FleetNames),
     /// Check manifests without a cluster. Exits with 1 if they contain errors.
     Validate(validate::ValidateArguments),
+    /// Show what applying manifests would do to the agents. Changes nothing. Exits with 1 if something would fail.
+    Plan(plan::PlanArguments),
     /// Explain the state of an object.
     #[command(subcommand)]
     Explain(explain::ExplainCommand),
@@ -77,6 +80,7 @@ async fn dispatch(PluginArguments { command, cluster }: PluginArguments) -> anyh
         PluginCommand::Freeze(it) => freeze::run(&it.fleets, Some(it.until), &connect.await?).await,
         PluginCommand::Unfreeze(fleets) => freeze::run(&fleets, None, &connect.await?).await,
         PluginCommand::Validate(arguments) => validate::run(&arguments, cluster.namespace.as_deref()),
+        PluginCommand::Plan(arguments) => plan::run(&arguments, &cluster).await,
         PluginCommand::Explain(command) => explain::run(&command, &connect.await?).await,
         PluginCommand::Enroll(arguments) => enroll::run(&arguments, &connect.await?).await,
         PluginCommand::Diff(arguments) => diff::run(&arguments, &connect.await?).await,

@@ -21,8 +21,7 @@ pub fn next_commit(fleet: &AgentFleet, named: &NamedInputs) -> Option<String> {
     let is_edited = fleet.status.as_ref().map(|status| status.observed_generation) != fleet.metadata.generation;
     let objects = (named.remote_configs.values().map(|it| (&it.metadata, !is_rolled_out(it))))
         .chain([(&fleet.metadata, is_edited)])
-        .chain(named.connection_settings.values().map(|it| (&it.metadata, false)))
-        .chain(named.packages.values().map(|it| (&it.metadata, false)));
+        .chain(named.metadata().map(|metadata| (metadata, false)));
     let records = || fleet.status.iter().flat_map(|status| &status.revisions);
     let is_recorded = |commit| records().any(|record| record.commit.as_ref() == Some(commit));
     let commits = objects.filter_map(|(metadata, is_edited)| Some((annotated_commit(metadata)?, is_edited)));

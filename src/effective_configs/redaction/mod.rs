@@ -25,14 +25,19 @@ pub fn redact<'f>(text: &str, fleets: &(impl Iterator<Item = &'f FleetEntry> + C
         Ok(Some(document @ (Value::Array(_) | Value::Object(_)))) => document,
         Ok(Some(_)) | Err(_) => return None,
     };
-    replace_values(&mut document, Sensitivity::Unknown, &mut |value, sensitivity| {
+    redact_document(&mut document, fleets);
+    serde_saphyr::to_string(&document).ok()
+}
+
+/// Replaces the secrets in a parsed configuration. Its keys and its structure stay the same.
+pub fn redact_document<'f>(document: &mut Value, fleets: &(impl Iterator<Item = &'f FleetEntry> + Clone)) {
+    replace_values(document, Sensitivity::Unknown, &mut |value, sensitivity| {
         if (sensitivity == Sensitivity::Secret && !value.is_empty()) || value.contains("PRIVATE KEY-----") {
             return Some(REDACTED.into());
         }
         let redacted = redact_urls(&redact_known_secrets(value, fleets.clone()));
         (redacted != value).then_some(redacted)
     });
-    serde_saphyr::to_string(&document).ok()
 }
 
 /// Redacts the user info and the query of each URL in a text. Any query parameter can contain a token.

@@ -10,6 +10,7 @@ use opamp::{
     reports::Attributes,
 };
 
+use super::remote_config::LoadedRevision;
 use crate::{
     api::agent_package::AgentPackageType,
     revisions::{
@@ -81,6 +82,14 @@ pub fn package_set(
         set.insert(package.package_name.clone(), available);
     }
     Ok(PackageSet::new(set))
+}
+
+impl LoadedRevision {
+    /// Returns the error for the first package that has no file for this agent.
+    pub(crate) fn missing_artifact(&self, attributes: &Attributes) -> Option<PackagesError> {
+        let package = self.packages().iter().find(|it| artifact_for(it, |key| attributes.get(key)).is_none())?;
+        Some(PackagesError::NoArtifact(package.name.clone()))
+    }
 }
 
 fn header(header: &RevisionHeader, credentials: Option<&Credentials>) -> Result<Header, SourceReference> {

@@ -30,13 +30,19 @@ use super::{
     report::DiagnosticLevel::{Error, Warning},
 };
 
-pub(super) fn check(manifests: &mut [Manifest<'_>]) {
+/// Checks the objects that fleets can name. Returns them, and the values that they refer to.
+pub(crate) fn read(manifests: &mut [Manifest<'_>]) -> (NamedInputs, ResolvedReferences) {
     let mut references = ResolvedReferences::new();
     let named = NamedInputs {
         remote_configs: check_kind(manifests, &mut references, check_files),
         connection_settings: check_kind(manifests, &mut references, check_settings),
         packages: check_kind(manifests, &mut references, check_package),
     };
+    (named, references)
+}
+
+pub(crate) fn check(manifests: &mut [Manifest<'_>]) {
+    let (named, references) = read(manifests);
     let invalid: Vec<_> = manifests.iter().filter(|it| it.has_errors()).map(Manifest::title).collect();
     let is_reported = |message: &str| {
         invalid.iter().any(|title| message.strip_prefix(title).is_some_and(|rest| rest.starts_with([' ', ':'])))
@@ -125,7 +131,7 @@ fn missing(references: &ResolvedReferences) -> impl Iterator<Item = &SourceRefer
 }
 
 /// Gives missing objects a value that is both an empty YAML file and a valid header, so that the remaining checks run.
-fn with_placeholders(references: &ResolvedReferences) -> ResolvedReferences {
+pub(crate) fn with_placeholders(references: &ResolvedReferences) -> ResolvedReferences {
     let mut completed = references.clone();
     completed.extend(missing(references).map(|it| (it.clone(), Ok(Credential::new("#".into(), None)))));
     completed

@@ -10,7 +10,7 @@ use serde_saphyr::Spanned;
 use super::report::{Diagnostic, DiagnosticLevel};
 
 /// One object in a file, and what is wrong with it.
-pub(super) struct Manifest<'a> {
+pub(crate) struct Manifest<'a> {
     pub object: Value,
     pub diagnostics: Vec<Diagnostic>,
     file: &'a str,
@@ -32,6 +32,11 @@ impl<'a> Manifest<'a> {
             }
         }
         Ok(manifests)
+    }
+
+    /// Wraps an object that is in no file.
+    pub fn without_file(object: Value) -> Self {
+        Self { object, diagnostics: Vec::new(), file: "", text: "", outline: Outline::default() }
     }
 
     pub fn is_opamp_resource(&self) -> bool {

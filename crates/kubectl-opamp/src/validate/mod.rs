@@ -1,8 +1,8 @@
 //! `validate`: runs the checks of the API server ([`schema`]) and of the operator ([`inputs`]) on files.
 
-mod inputs;
-mod manifest;
-mod report;
+pub(crate) mod inputs;
+pub(crate) mod manifest;
+pub(crate) mod report;
 mod schema;
 #[cfg(test)]
 mod tests;
@@ -33,13 +33,16 @@ pub(crate) struct ValidateArguments {
 }
 
 pub(crate) fn run(arguments: &ValidateArguments, namespace: Option<&str>) -> Result<ExitCode> {
-    let mut files = BTreeMap::new();
-    for path in &arguments.filename {
-        read(path, &mut files)?;
-    }
-    let report = validate(&files, namespace.unwrap_or("default"))?;
+    let report = validate(&read_all(&arguments.filename)?, namespace.unwrap_or("default"))?;
     report.render(arguments.output).print()?;
     Ok(u8::from(report.errors() > 0).into())
+}
+
+/// Returns the text of each file by its name.
+pub(crate) fn read_all(paths: &[PathBuf]) -> Result<BTreeMap<String, String>> {
+    let mut files = BTreeMap::new();
+    paths.iter().try_for_each(|path| read(path, &mut files))?;
+    Ok(files)
 }
 
 fn read(path: &Path, files: &mut BTreeMap<String, String>) -> Result<()> {
@@ -61,7 +64,23 @@ fn read(path: &Path, files: &mut BTreeMap<String, String>) -> Result<()> {
     Ok(())
 }
 
-fn validate(files: &BTreeMap<String, String>, default_namespace: &str) -> Result<ValidationReport> {
+pub(crate) fn validate(files: &BTreeMap<String, String>, default_namespace: &str) -> Result<ValidationReport> {
+    let (mut report, namespaces) = parse(files, default_namespace)?;
+    for mut manifests in namespaces.into_values() {
+        inputs::check(&mut manifests);
+        report.diagnostics.extend(manifests.into_iter().flat_map(|manifest| manifest.diagnostics));
+    }
+    // A wrong path must not pass in CI.
+    ensure!(report.objects + report.errors() > 0, "the files contain no resources of opamp.dev");
+    report.diagnostics.sort();
+    Ok(report)
+}
+
+/// Checks the schemas, and returns the objects by namespace.
+pub(crate) fn parse<'a>(
+    files: &'a BTreeMap<String, String>,
+    default_namespace: &str,
+) -> Result<(ValidationReport, BTreeMap<String, Vec<Manifest<'a>>>)> {
     let mut report = ValidationReport { files: files.keys().cloned().collect(), ..ValidationReport::default() };
     let (schemas, mut manifests) = (Schemas::new()?, Vec::new());
     for (file, text) in files {
@@ -79,12 +98,5 @@ fn validate(files: &BTreeMap<String, String>, default_namespace: &str) -> Result
         let namespace = manifest.object["metadata"]["namespace"].as_str().unwrap_or(default_namespace);
         namespaces.entry(namespace.into()).or_default().push(manifest);
     }
-    for mut manifests in namespaces.into_values() {
-        inputs::check(&mut manifests);
-        report.diagnostics.extend(manifests.into_iter().flat_map(|manifest| manifest.diagnostics));
-    }
-    // A wrong path must not pass in CI.
-    ensure!(report.objects + report.errors() > 0, "the files contain no resources of opamp.dev");
-    report.diagnostics.sort();
-    Ok(report)
+    Ok((report, namespaces))
 }

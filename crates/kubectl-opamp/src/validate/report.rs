@@ -5,7 +5,7 @@ use std::fmt;
 use crate::terminal::{Page, count};
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-pub(super) enum ReportFormat {
+pub(crate) enum ReportFormat {
     /// One line for each problem.
     Text,
     /// Annotations for GitHub Actions.
@@ -15,7 +15,7 @@ pub(super) enum ReportFormat {
 }
 
 #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) enum DiagnosticLevel {
+pub(crate) enum DiagnosticLevel {
     Error,
     Warning,
 }
@@ -30,7 +30,7 @@ impl DiagnosticLevel {
 }
 
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
-pub(super) struct Diagnostic {
+pub(crate) struct Diagnostic {
     pub file: String,
     pub line: u64,
     pub level: DiagnosticLevel,
@@ -51,7 +51,7 @@ impl fmt::Display for Diagnostic {
 }
 
 #[derive(Default)]
-pub(super) struct ValidationReport {
+pub(crate) struct ValidationReport {
     pub files: Vec<String>,
     /// The number of resources of `opamp.dev`.
     pub objects: usize,

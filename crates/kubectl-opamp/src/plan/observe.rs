@@ -1,0 +1,122 @@
+//! Reads what a plan needs from the cluster. Only a missing permission leaves a gap, which the plan then reports.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kube::{
+    Api, Resource as _, ResourceExt as _,
+    api::{ApiResource, DynamicObject},
+};
+use opamp_operator::{
+    api::{
+        agent::{Agent, COMPONENTS_CONFIG_MAP},
+        agent_fleet::AgentFleet,
+        crds,
+    },
+    fleets::fleet::RevisionReferences,
+    forecast::{ClusterChange, FleetEdit},
+    revisions::references::SourceKind,
+};
+use serde_json::{Value, json};
+
+use super::overlay::{StoredNamespace, is_source};
+use crate::{
+    cluster::{Cluster, list},
+    diff::load,
+    validate::manifest::Manifest,
+};
+
+/// Reads the resources of a namespace, and what they and the files refer to. Returns `None` if it does not matter.
+pub(super) async fn namespace(
+    name: &str,
+    manifests: &[Manifest<'_>],
+    cluster: &Cluster<'_>,
+    notes: &mut Vec<String>,
+) -> Result<Option<StoredNamespace>> {
+    let objects = if manifests.iter().any(Manifest::is_opamp_resource) {
+        resources(name, cluster).await?
+    } else if !manifests.iter().any(is_source) {
+        return Ok(None);
+    } else if let Some(objects) = permitted(resources(name, cluster).await)? {
+        objects
+    } else {
+        notes.push(format!("You may not list the resources of opamp.dev in {name}. The plan omits this namespace."));
+        return Ok(None);
+    };
+    let mut stored = StoredNamespace { objects, unreadable: BTreeSet::new() };
+    for (kind, source) in stored.referenced_sources(manifests) {
+        let resource = match kind {
+            SourceKind::ConfigMap => ApiResource::erase::<ConfigMap>(&()),
+            SourceKind::Secret => ApiResource::erase::<Secret>(&()),
+        };
+        let api = Api::<DynamicObject>::namespaced_with(cluster.client.clone(), name, &resource);
+        match permitted(api.get_opt(&source).await)? {
+            Some(found) => stored.objects.extend(found.map(|object| json!(object))),
+            None => stored.unreadable.extend([(kind, source)]),
+        }
+    }
+    Ok(Some(stored))
+}
+
+/// Lists the objects of all kinds that users write.
+async fn resources(namespace: &str, cluster: &Cluster<'_>) -> Result<Vec<Value>> {
+    let mut objects = Vec::new();
+    for names in crds::all().into_iter().map(|it| it.spec.names).filter(|names| names.kind != Agent::kind(&())) {
+        let resource = ApiResource { kind: names.kind, plural: names.plural, ..ApiResource::erase::<AgentFleet>(&()) };
+        let api = Api::<DynamicObject>::namespaced_with(cluster.client.clone(), namespace, &resource);
+        let listed = list(&api, "").await.with_context(|| format!("cannot list {}", resource.plural))?;
+        objects.extend(listed.iter().map(|object| json!(object)));
+    }
+    Ok(objects)
+}
+
+/// Adds the agents and their components. If agents may move, adds the agents and fleets of all namespaces.
+pub(super) async fn agents(change: &mut ClusterChange, cluster: &Cluster<'_>, notes: &mut Vec<String>) -> Result<()> {
+    let mut apis: Vec<Api<Agent>> =
+        change.inputs.keys().map(|it| Api::namespaced(cluster.client.clone(), it)).collect();
+    if change.fleets.iter().any(FleetEdit::may_move_agents) {
+        if let Some((agents, fleets)) = cluster.everywhere().await?.zip(cluster.everywhere::<AgentFleet>().await?) {
+            let mut fleets = list(&fleets, "").await?;
+            fleets.retain(|fleet| !change.inputs.contains_key(&fleet.namespace().unwrap_or_default()));
+            change.fleets.extend(fleets.into_iter().map(|after| FleetEdit { before: Some(after.clone()), after }));
+            apis = vec![agents];
+        } else {
+            notes.push(
+                "You may not list agents and fleets in all namespaces. The plan omits agents that have never had a \
+                 fleet, and moves between namespaces."
+                    .into(),
+            );
+        }
+    }
+    for api in apis {
+        change.agents.extend(list(&api, "").await?);
+    }
+    for namespace in change.agents.iter().filter_map(Agent::namespace).collect::<BTreeSet<_>>() {
+        let api = Api::<ConfigMap>::namespaced(cluster.client.clone(), &namespace);
+        let found = permitted(api.get_opt(COMPONENTS_CONFIG_MAP).await)?.flatten();
+        change.components.insert(namespace, found.and_then(|object| object.data).unwrap_or_default());
+    }
+    Ok(())
+}
+
+/// Adds the offered and the pinned revisions. The forecast fails for a fleet if it needs one that is missing.
+pub(super) async fn revisions(change: &mut ClusterChange, cluster: &Cluster<'_>) -> Result<()> {
+    for FleetEdit { after: fleet, .. } in &change.fleets {
+        for hash in RevisionReferences::of(fleet.status.as_ref()).distinct().chain(&fleet.spec.revision) {
+            match permitted(load(hash, fleet, cluster).await) {
+                Err(error) if error.is::<kube::Error>() => return Err(error),
+                loaded => change.revisions.extend(loaded.unwrap_or_default()),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns `None` if the user lacks the permission.
+fn permitted<T>(result: Result<T, impl Into<anyhow::Error>>) -> Result<Option<T>> {
+    match result.map_err(Into::into) {
+        Err(error) if matches!(error.downcast_ref(), Some(kube::Error::Api(status)) if status.code == 403) => Ok(None),
+        result => result.map(Some),
+    }
+}
