@@ -1145,6 +1145,13 @@ spec:
                 items:
                   description: A revision that is kept.
                   properties:
+                    commit:
+                      description: |-
+                        The annotation `opamp.dev/commit` of the fleet or of an object that it
+                        names, when the revision was created. The operator ignores a value with
+                        more than 128 characters, or others than letters, digits and `._-/@:+`.
+                      maxLength: 128
+                      type: string
                     createdAt:
                       description: When the revision was created.
                       format: date-time

@@ -20,7 +20,7 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
-    elseif ready.reason == "Paused" or ready.reason == "AwaitingContinue" then
+    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
       return { status = "Degraded", message = ready.message }
@@ -45,7 +45,7 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
-    elseif ready.reason == "Paused" or ready.reason == "AwaitingContinue" then
+    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
       return { status = "Degraded", message = ready.message }
@@ -70,7 +70,7 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
-    elseif ready.reason == "Paused" or ready.reason == "AwaitingContinue" then
+    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
       return { status = "Degraded", message = ready.message }
@@ -95,7 +95,7 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
-    elseif ready.reason == "Paused" or ready.reason == "AwaitingContinue" then
+    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
       return { status = "Degraded", message = ready.message }

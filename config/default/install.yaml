@@ -1270,6 +1270,13 @@ spec:
                 items:
                   description: A revision that is kept.
                   properties:
+                    commit:
+                      description: |-
+                        The annotation `opamp.dev/commit` of the fleet or of an object that it
+                        names, when the revision was created. The operator ignores a value with
+                        more than 128 characters, or others than letters, digits and `._-/@:+`.
+                      maxLength: 128
+                      type: string
                     createdAt:
                       description: When the revision was created.
                       format: date-time
@@ -2166,6 +2173,12 @@ spec:
                       The hash that the agent reports for its list of components, in hex
                       digits.
                     maxLength: 1024
+                    type: string
+                  namesKey:
+                    description: |-
+                      The key under which the ConfigMap `opamp-components` in this namespace
+                      lists the names of the components. Absent until the agent has sent them.
+                    maxLength: 64
                     type: string
                 required:
                 - hash
@@ -5341,13 +5354,13 @@ rules:
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get, list, watch]
-# The operator publishes its CA in each namespace with a fleet. Kubernetes cannot limit `create` to a name.
+# The operator publishes its CA and the components of agents. Kubernetes cannot limit `create` to a name.
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [create]
 - apiGroups: [""]
   resources: [configmaps]
-  resourceNames: [opamp-ca]
+  resourceNames: [opamp-ca, opamp-components]
   verbs: [update]
 # The operator deletes the Agent of a pod that is gone.
 - apiGroups: [""]
@@ -5394,13 +5407,13 @@ rules:
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get, list, watch]
-# The operator publishes its CA in each namespace with a fleet. Kubernetes cannot limit `create` to a name.
+# The operator publishes its CA and the components of agents. Kubernetes cannot limit `create` to a name.
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [create]
 - apiGroups: [""]
   resources: [configmaps]
-  resourceNames: [opamp-ca]
+  resourceNames: [opamp-ca, opamp-components]
   verbs: [update]
 # The operator deletes the Agent of a pod that is gone.
 - apiGroups: [""]

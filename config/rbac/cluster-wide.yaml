@@ -47,13 +47,13 @@ rules:
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get, list, watch]
-# The operator publishes its CA in each namespace with a fleet. Kubernetes cannot limit `create` to a name.
+# The operator publishes its CA and the components of agents. Kubernetes cannot limit `create` to a name.
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [create]
 - apiGroups: [""]
   resources: [configmaps]
-  resourceNames: [opamp-ca]
+  resourceNames: [opamp-ca, opamp-components]
   verbs: [update]
 # The operator deletes the Agent of a pod that is gone.
 - apiGroups: [""]

@@ -226,6 +226,12 @@ spec:
                       digits.
                     maxLength: 1024
                     type: string
+                  namesKey:
+                    description: |-
+                      The key under which the ConfigMap `opamp-components` in this namespace
+                      lists the names of the components. Absent until the agent has sent them.
+                    maxLength: 64
+                    type: string
                 required:
                 - hash
                 type: object
