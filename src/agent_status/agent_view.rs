@@ -164,6 +164,8 @@ pub enum ConnectionSettingsView {
     Nothing,
     /// The settings with this hash.
     Offered(OfferHash),
+    /// The settings with this hash. They lack the destinations, for this reason.
+    Partial(OfferHash, String),
     /// No settings for now, for this reason.
     Withheld(String),
 }

@@ -322,8 +322,8 @@ pub struct AgentConnectionSettings {
     /// again by itself, see `spec.reoffer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<FailedConfigStatus>,
-    /// Why the operator does not offer the settings to the agent. Absent while
-    /// it does.
+    /// Why the operator does not offer the settings, or only a part of them.
+    /// A rollout waits for such an agent.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 4096))]
     pub withheld: String,

@@ -117,8 +117,8 @@ async fn fleet_is_not_ready_until_cert_manager_is_installed() {
     swarm.all(Reached::running("v1"), SOON).await;
 
     let _cert_manager = cert_manager(&scenario).await;
+    swarm.all(Reached::certified(), TOLD_WITHIN + SOON).await;
     scenario.condition(fleet, ("Ready", "True", "Completed"), TOLD_WITHIN).await;
-    swarm.all(Reached::certified(), SOON).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -33,6 +33,9 @@ pub(super) fn connection_settings(
         failed: failed_offer(record.offers[OfferKind::ConnectionSettings].failed.as_deref(), report, previous.failed),
         withheld: match &view.connection_settings {
             ConnectionSettingsView::Undetermined => previous.withheld,
+            ConnectionSettingsView::Partial(_, why) => {
+                shorten(&format!("{why}; the agent gets only the section opamp"), ERROR_LIMIT)
+            }
             ConnectionSettingsView::Withheld(why) => shorten(why, ERROR_LIMIT),
             ConnectionSettingsView::Nothing | ConnectionSettingsView::Offered(_) => String::new(),
         },
@@ -51,7 +54,7 @@ fn offered(view: &AgentView, record: &AgentRecord, previous: Option<String>) -> 
         return view.assumed_connection_settings.map(|hash| hash.to_string());
     }
     match &view.connection_settings {
-        ConnectionSettingsView::Offered(hash) => Some(hash.to_string()),
+        ConnectionSettingsView::Offered(hash) | ConnectionSettingsView::Partial(hash, _) => Some(hash.to_string()),
         // The agent keeps its settings.
         ConnectionSettingsView::Undetermined | ConnectionSettingsView::Withheld(_) => previous,
         ConnectionSettingsView::Nothing => None,
@@ -185,5 +188,12 @@ mod tests {
         assert_eq!(observed(&view(), first.clone(), MORNING + 168.hours()), first, "nothing else has changed");
         let second = observed(&AgentView { certificate: used("0b"), ..renewed }, first, MORNING);
         assert_eq!(summary(&second), ("0b".into(), "secret-0b".into(), true));
+    }
+
+    #[test]
+    fn partial_settings_show_their_hash_and_what_is_missing() {
+        let partial = shown(&reporting(ConnectionSettingsView::Partial(hash(), "no token".into())), None).unwrap();
+        assert_eq!(partial.offered, Some(hash().to_string()));
+        assert_eq!(partial.withheld, "no token; the agent gets only the section opamp");
     }
 }

@@ -69,7 +69,10 @@ impl AgentSettings {
     }
 
     pub fn offer(&self) -> Option<Arc<EncodedOffer>> {
-        if let SettingsOffer::Offered(offer) = &self.offer { Some(Arc::clone(offer)) } else { None }
+        match &self.offer {
+            SettingsOffer::Offered(offer) | SettingsOffer::Partial(offer, _) => Some(Arc::clone(offer)),
+            SettingsOffer::Nothing | SettingsOffer::Withheld(_) => None,
+        }
     }
 
     /// Returns the state of the settings for the status.
@@ -77,6 +80,7 @@ impl AgentSettings {
         match &self.offer {
             SettingsOffer::Nothing => ConnectionSettingsView::Nothing,
             SettingsOffer::Offered(offer) => ConnectionSettingsView::Offered(offer.hash),
+            SettingsOffer::Partial(offer, why) => ConnectionSettingsView::Partial(offer.hash, why.to_string()),
             SettingsOffer::Withheld(why) => ConnectionSettingsView::Withheld(why.to_string()),
         }
     }

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::{
     certificates::certificate_secret::{AgentCertificate, IssuedCertificateBundle},
-    fleets::offers::connection_settings::MemberConnectionSettings,
+    fleets::offers::connection_settings::{MemberConnectionSettings, SettingsUnavailable},
     revisions::revision::SecretContent,
 };
 
@@ -30,6 +30,8 @@ pub enum SettingsOffer {
     Nothing,
     /// These settings.
     Offered(Arc<EncodedOffer>),
+    /// Only the section for OpAMP. The agent keeps its current destinations, for this reason.
+    Partial(Arc<EncodedOffer>, Box<SettingsUnavailable>),
     /// None for now, for this reason. The agent keeps its current settings.
     Withheld(Box<str>),
 }
@@ -51,7 +53,7 @@ impl SharedOffers {
     }
 }
 
-/// Creates the offer for one agent. It is always complete, because it replaces all settings of the agent (CON-18,
+/// Creates the offer for one agent. Each section is complete, because it replaces that of the agent (CON-18,
 /// AMB-26). `issued` is the agent's valid certificate from this fleet. `authorities_of` returns the CAs of the server
 /// at an endpoint, if they are known.
 pub fn create_offer(
@@ -83,15 +85,19 @@ fn offer_sections(
     let accepts_opamp = issued.is_some() || recipient.capabilities.has(Capability::AcceptsOpAmpConnectionSettings);
     let opamp = if accepts_opamp { connection.opamp(issued)? } else { None };
     let opamp = opamp.map(|opamp| with_authorities(opamp, authorities_of));
-    let destinations = match connection.destinations(recipient.capabilities, issued) {
+    let (destinations, missing) = match connection.destinations(recipient.capabilities, issued) {
         // A missing value must not delay the renewal of a certificate. The agent keeps its destinations (CON-20).
-        Err(_) if issued.is_some() => Vec::new(),
-        destinations => destinations?,
+        Err(missing) if issued.is_some() => (Vec::new(), Some(missing)),
+        destinations => (destinations?, None),
     };
     if opamp.is_none() && destinations.is_empty() {
         return Ok(SettingsOffer::Nothing);
     }
-    Ok(SettingsOffer::Offered(Arc::new(encode_offer(opamp.as_ref(), &destinations, recipient)?)))
+    let offer = Arc::new(encode_offer(opamp.as_ref(), &destinations, recipient)?);
+    Ok(match missing {
+        Some(missing) => SettingsOffer::Partial(offer, Box::new(missing)),
+        None => SettingsOffer::Offered(offer),
+    })
 }
 
 /// Adds the CAs of the server if they are known and the settings do not contain any.
@@ -236,7 +242,11 @@ mod tests {
             let settings = Arc::make_mut(&mut connection.settings);
             settings.own_logs = settings.opamp.clone().map(|opamp| RevisionConnection { certificate, ..opamp });
             let joined = joined(&connection, Some(&issued(None)), TAKES | Capability::ReportsOwnLogs as u64);
-            let SettingsOffer::Offered(offer) = joined else { panic!("{joined:?}") };
+            let offer = match (joined, expected) {
+                (SettingsOffer::Offered(offer), Some(_)) => offer,
+                (SettingsOffer::Partial(offer, why), None) if why.to_string().contains("Secret missing") => offer,
+                other => panic!("{other:?}"),
+            };
             let offer = ServerToAgent::decode(offer.encoded.clone()).unwrap().connection_settings.unwrap();
             assert_eq!(offer.opamp.unwrap().certificate.unwrap().cert, "the chain");
             assert_eq!(offer.own_logs.map(|logs| logs.certificate.unwrap().cert), expected.map(bytes::Bytes::from));

@@ -120,6 +120,9 @@ impl StepCriteria<'_> {
                 AgentVerdict::NotCounted
             }
             AgentVerdict::Pending(_) if is_new => AgentVerdict::NotCounted,
+            AgentVerdict::Pending(_) if self.timeout <= self.now && agent.progress == OfferProgress::Connecting => {
+                AgentVerdict::Failed(DEADLINE_EXCEEDED, "the agent lacks its settings; see status.connectionSettings")
+            }
             AgentVerdict::Pending(_) if self.timeout <= self.now => {
                 AgentVerdict::Failed(DEADLINE_EXCEEDED, "the agent did not stay connected and healthy with the update")
             }
