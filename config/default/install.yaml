@@ -1154,6 +1154,7 @@ spec:
                     description: |-
                       Connected members that have applied the configuration of their revision,
                       or for which it contains none, and that have installed its packages.
+                      A member that gets only connection settings must have applied these.
                     format: int64
                     minimum: 0
                     type: integer
@@ -2415,8 +2416,8 @@ spec:
                     type: string
                   withheld:
                     description: |-
-                      Why the operator does not offer the settings to the agent. Absent while
-                      it does.
+                      Why the operator does not offer the settings, or only a part of them.
+                      A rollout waits for such an agent.
                     maxLength: 4096
                     type: string
                 type: object
@@ -2780,6 +2781,11 @@ spec:
                     format: int64
                     minimum: 0
                     type: integer
+                  expectsRestart:
+                    description: |-
+                      True after the operator has granted `spec.restart`, until the agent
+                      restarts. `restarts` does not count that restart.
+                    type: boolean
                   fleetUID:
                     description: The `metadata.uid` of the fleet to which the revision
                       belongs.
@@ -2790,7 +2796,7 @@ spec:
                     maxLength: 64
                     type: string
                   restartedAt:
-                    description: When the operator noticed the last of these restarts.
+                    description: When the operator noticed the last restart.
                     format: date-time
                     type: string
                   restarts:

@@ -42,6 +42,9 @@ impl RequestedCommands<'_> {
         let Some(granted) = grant(self.spec.reidentify.as_ref(), commands.reidentify.as_ref()) else {
             if let Some(granted) = grant(restart, commands.restart.as_ref()) {
                 commands.restart = Some(granted);
+                if let Some(revision) = &mut status.revision {
+                    revision.expects_restart = true;
+                }
             }
             return None;
         };

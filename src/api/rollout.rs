@@ -388,7 +388,11 @@ pub struct AssignedRevision {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub restarts: i32,
-    /// When the operator noticed the last of these restarts.
+    /// True after the operator has granted `spec.restart`, until the agent
+    /// restarts. `restarts` does not count that restart.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub expects_restart: bool,
+    /// When the operator noticed the last restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarted_at: Option<Time>,
 }

@@ -293,7 +293,7 @@ impl ConnectionSummary {
 
 impl RevisionSummary {
     fn new(revision: AssignedRevision, conditions: &[Condition], interner: &mut Interner) -> Self {
-        let AssignedRevision { hash, fleet_uid, epoch, since, was_unhealthy, restarts, restarted_at } = revision;
+        let AssignedRevision { hash, fleet_uid, epoch, since, was_unhealthy, restarts, restarted_at, .. } = revision;
         let (hash, fleet_uid) = (interner.intern(&hash), interner.intern(&fleet_uid));
         let installed = find(conditions, ConditionType::PackagesInstalled).map(|it| it.last_transition_time.clone());
         let undisturbed_since = restarted_at.or(since).max(installed).map_or(Timestamp::UNIX_EPOCH, |time| time.0);

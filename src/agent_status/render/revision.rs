@@ -35,9 +35,11 @@ pub(super) fn revision(view: &AgentView, previous: &AgentStatus, now: Timestamp)
     let started = view.record.health.as_ref().and_then(|health| health.started_at).map(Timestamp::as_second);
     let before = previous.health.as_ref().map(|health| health.started_at.as_ref().map(|time| time.0.as_second()));
     let was_updating = was_false(ConditionType::ConfigApplied) || was_false(ConditionType::PackagesInstalled);
-    if before.is_some_and(|before| before < started) && !was_updating {
+    let has_restarted = before.is_some_and(|before| before < started);
+    let is_requested = has_restarted && std::mem::take(&mut kept.expects_restart);
+    if has_restarted && !was_updating {
         let last = kept.restarted_at.replace(Time(now)).filter(|last| now.duration_since(last.0) < RESTART_WINDOW);
-        kept.restarts = if last.is_some() { kept.restarts.saturating_add(1) } else { 1 };
+        kept.restarts = last.map_or(0, |_| kept.restarts).saturating_add((!is_requested).into());
     }
     Some(kept)
 }

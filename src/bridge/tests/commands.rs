@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use opamp::{InstanceUid, messages::RemoteConfigStatuses};
+use opamp::{
+    InstanceUid,
+    messages::{ComponentHealth, RemoteConfigStatuses},
+};
 use opamp_server::now;
 use serde_json::{Value, json};
 
@@ -153,4 +156,20 @@ async fn previous_certificate_authenticates_the_new_uid() {
     assert_eq!(new_uid(&replica.poll_by(&certificate, &agent.report())), None);
     replica.settled().await;
     assert_eq!((replica.holder(agent.uid).1, replica.status(agent.uid).certificate), (2, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn requested_restart_does_not_count_as_a_crash() {
+    let replica = Replica::alone(vec![edge()]);
+    let (socket, mut agent) = join(&replica, Agent::new(), ACCEPTS_RESTART);
+    for (started, is_requested, crashes) in [(1, false, 0), (2, true, 0), (3, false, 1), (4, true, 1), (5, false, 2)] {
+        if is_requested {
+            request(&replica, &agent, "restart", &format!("2020-01-01T12:00:0{started}Z")).await;
+        }
+        let mut report = agent.heartbeat();
+        report.health = Some(ComponentHealth { start_time_unix_nano: started * 1_000_000_000, ..Default::default() });
+        socket.send_one(&report);
+        replica.settled().await;
+        assert_eq!(replica.status(agent.uid).revision.unwrap().restarts, crashes, "start {started}");
+    }
 }

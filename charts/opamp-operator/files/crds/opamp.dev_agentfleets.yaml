@@ -1032,6 +1032,7 @@ spec:
                     description: |-
                       Connected members that have applied the configuration of their revision,
                       or for which it contains none, and that have installed its packages.
+                      A member that gets only connection settings must have applied these.
                     format: int64
                     minimum: 0
                     type: integer

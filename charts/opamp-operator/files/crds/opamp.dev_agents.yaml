@@ -457,8 +457,8 @@ spec:
                     type: string
                   withheld:
                     description: |-
-                      Why the operator does not offer the settings to the agent. Absent while
-                      it does.
+                      Why the operator does not offer the settings, or only a part of them.
+                      A rollout waits for such an agent.
                     maxLength: 4096
                     type: string
                 type: object
@@ -802,6 +802,11 @@ spec:
                     format: int64
                     minimum: 0
                     type: integer
+                  expectsRestart:
+                    description: |-
+                      True after the operator has granted `spec.restart`, until the agent
+                      restarts. `restarts` does not count that restart.
+                    type: boolean
                   fleetUID:
                     description: The `metadata.uid` of the fleet to which the revision belongs.
                     maxLength: 64
@@ -811,7 +816,7 @@ spec:
                     maxLength: 64
                     type: string
                   restartedAt:
-                    description: When the operator noticed the last of these restarts.
+                    description: When the operator noticed the last restart.
                     format: date-time
                     type: string
                   restarts:

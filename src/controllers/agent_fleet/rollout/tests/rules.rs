@@ -253,3 +253,19 @@ fn revision_keeps_the_commit_that_created_it() {
     let commits: Vec<_> = fleet.status().revisions.iter().map(|record| record.commit.as_deref()).collect();
     assert_eq!(commits, [None, Some("f913b6c")]);
 }
+
+#[test]
+fn requested_instance_uid_loses_no_agent_and_hides_no_refusal() {
+    let new = Some(opamp::InstanceUid::generate());
+    for (update, new_uid, expected) in
+        [("second", new, Completed), ("second", None, RolledBack), ("bad", new, RolledBack)]
+    {
+        let mut fleet = SimulatedFleet::twenty();
+        fleet.edit(update).run(10);
+        let canary = fleet.having(update)[0];
+        fleet.set_connected([canary], False);
+        fleet.agent(canary).connected.as_mut().unwrap().reason = "AgentDisconnected".into();
+        fleet.agent(canary).requests.get_or_insert_default().new_uid = new_uid;
+        assert_eq!((fleet.run(700), fleet.received[update].len() == 1), (expected, expected == RolledBack), "{update}");
+    }
+}
