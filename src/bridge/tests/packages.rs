@@ -288,3 +288,18 @@ async fn removal_of_a_package_is_pending_until_the_agent_answers() {
     installer.report(&offer, "", State::Installed);
     assert_eq!(installer.condition(&replica).await, "Installed: ");
 }
+
+#[tokio::test(start_paused = true)]
+async fn set_fails_with_a_reason_if_the_agent_ignores_all_offers() {
+    let replica = Replica::alone(edge(&["1"]));
+    let mut installer = Installer::new(&replica);
+    only_packages(installer.report_all());
+    for is_repeated in [true, true, true, true, true, false] {
+        assert!(installer.condition(&replica).await.starts_with("InstallPending"));
+        advance(Duration::from_secs(1_000)).await;
+        let reply = installer.socket.send_one(&installer.agent.heartbeat());
+        assert_eq!(reply.packages_available.is_some(), is_repeated);
+    }
+    let expected = "InstallFailed: the packages failed: the offer was sent 6 times, but the agent reports no result";
+    assert_eq!(installer.condition(&replica).await, expected);
+}

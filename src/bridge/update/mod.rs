@@ -131,6 +131,10 @@ impl<'a> AgentUpdate<'a> {
         if let Some(text) = effective_config {
             self.submit_text(text);
         }
+        if changed == Changed::Failure {
+            // The session may have given up an offer that others wait for.
+            self.refresh();
+        }
         self.write(urgency(changed));
         violation
     }

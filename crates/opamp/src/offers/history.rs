@@ -157,6 +157,11 @@ impl OfferHistory {
         }
         let Some(sent) = self.sent else { return Ok(true) };
         sent.check_refusal(if is_requested { OfferTrigger::Reply } else { trigger }, known.unwrap_or_default(), now)?;
+        // Other kinds get no report if the agent already has the content, so silence is a failure only here.
+        if reports && target.rules.reports_progress && sent.is_exhausted(now) {
+            let error = format!("the offer was sent {} times, but the agent reports no result", sent.times);
+            return Err(FailedOffer { hash: target.hash.as_bytes().to_vec(), error, at: now.wall });
+        }
         let (may_be_lost, is_retry_due) = (sent.may_be_lost(), sent.is_retry_due(now));
         Ok(match (target.rules.delivery, if agent_lacks_offer { OfferTrigger::ReplyToStatus } else { trigger }) {
             // The offer has arrived. Repeat it only if a promised report is overdue.
@@ -243,6 +248,11 @@ impl SentOffer {
         self.times < MAX_OFFERS && self.retry_at <= now.instant
     }
 
+    /// Returns whether the agent has had enough time to respond to the last repetition.
+    fn is_exhausted(&self, now: Now) -> bool {
+        self.times >= MAX_OFFERS && self.retry_at <= now.instant
+    }
+
     /// Returns an error if the agent appears to refuse the offer. A supervisor that rolls back by itself restarts its
     /// collector each time, and its FAILED report can be lost. `kept` is the hash that the agent reports instead. It is
     /// empty if the agent has nothing.
@@ -252,10 +262,9 @@ impl SentOffer {
         }
         let kept = || kept.iter().take(5).fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
         let is_status = trigger == OfferTrigger::ReplyToStatus;
-        let is_exhausted = self.times >= MAX_OFFERS && self.retry_at <= now.instant;
         let error = if is_status && self.is_reported {
             format!("the agent received the offer but rolled back to {} without reporting an error", kept())
-        } else if is_exhausted || is_status && self.times_in_session >= MAX_UNCONFIRMED_OFFERS {
+        } else if self.is_exhausted(now) || is_status && self.times_in_session >= MAX_UNCONFIRMED_OFFERS {
             format!("the offer was sent {} times, but the agent still reports {}", self.times, kept())
         } else {
             return Ok(());
