@@ -1,13 +1,15 @@
 //! The OpAMP bridge of the OpenTelemetry operator, and the fields of OpAMP 0.19.
 
+use std::time::Duration;
+
 use opamp::messages::{
     AgentConfigFile, AgentConfigMap, AgentToServer, AnyValue, ArrayValue, ComponentHealth, EffectiveConfig, KeyValue,
-    any_value::Value,
+    RemoteConfigStatuses, any_value::Value,
 };
 use serde_json::json;
 
 use super::{
-    bench::{Agent, Replica, asks_for_all, fleet, text},
+    bench::{Agent, Replica, advance, asks_for_all, fleet, offered, text},
     fleets::with_file,
 };
 use crate::{
@@ -106,4 +108,24 @@ async fn status_shows_roles_of_files_and_redacted_health_attributes() {
         assert_eq!((&shown["7"], &shown["8"]), (&json!(r#"["[redacted]"]"#), &json!(null)));
     }
     assert_eq!(status["health"]["collectors"], json!(null));
+}
+
+#[tokio::test(start_paused = true)]
+async fn bridge_must_report_its_labels_again_before_it_gets_a_configuration() {
+    let replica = Replica::alone(vec![fleet("telemetry", "edge")]);
+    let (socket, mut agent, later) = (replica.open(), bridge(), Duration::from_secs(121));
+    socket.send_one(&report(&mut agent, &[("bank/logs", REPORTING)]));
+    advance(Duration::from_secs(6)).await;
+    replica.publish(fleets());
+    let request = socket.due().remove(0);
+    assert!(asks_for_all(&request) && text(&request).is_none());
+    assert_eq!(text(&socket.send_one(&report(&mut agent, &[("bank/logs", MANAGED)]))), None);
+
+    advance(later).await;
+    assert!(asks_for_all(
+        &socket.send_one(&AgentToServer { health: Some(health(&[("bank/logs", "")])), ..agent.heartbeat() })
+    ));
+    let hash = offered(&socket.send_one(&report(&mut agent, &[("bank/logs", REPORTING)]))).expect("an offer");
+    advance(later).await;
+    assert!(!asks_for_all(&socket.send_one(&agent.about(&hash, RemoteConfigStatuses::Applied, ""))));
 }

@@ -3,6 +3,8 @@
 //! The bridge is one agent. Each file of its configuration is an `OpenTelemetryCollector` resource, and has the name
 //! `namespace/name`. The bridge deletes every managed collector that an offer lacks.
 
+use std::time::{Duration, Instant};
+
 use prost::Message as _;
 
 use crate::{
@@ -19,6 +21,10 @@ const COLLECTORS_LIMIT: usize = 128;
 const NAME_LIMIT: usize = 63 + 1 + 253;
 /// Maximum length of a status text in bytes. The bridge reports the ready pods, such as `2/3`.
 const STATUS_LIMIT: usize = 32;
+/// Maximum age of the report that decides about an offer. The bridge does not report a changed label by itself.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
+/// The same for a withheld offer. Each check costs a full report.
+const RECHECK_PERIOD: Duration = Duration::from_secs(120);
 
 /// What a bridge has reported about its collectors.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -29,6 +35,8 @@ pub struct BridgedCollectors {
     pub withheld: Option<(OfferHash, String)>,
     /// The collectors that the bridge may delete. `None` until it reports its effective configuration.
     pub(crate) managed: Option<Vec<String>>,
+    /// When the bridge reported `managed`.
+    reported_at: Option<Instant>,
 }
 
 /// The health of one collector.
@@ -45,7 +53,7 @@ pub struct CollectorHealth {
 impl BridgedCollectors {
     /// Applies a report. Returns whether the effective configuration is outdated: if a user creates or deletes a
     /// collector, the bridge updates only its health.
-    pub(crate) fn update(&mut self, message: &AgentToServer) -> bool {
+    pub(crate) fn update(&mut self, message: &AgentToServer, now: Instant) -> bool {
         let mut has_other_names = false;
         if let Some(root) = &message.health {
             let health: Vec<_> =
@@ -58,10 +66,16 @@ impl BridgedCollectors {
             // Names without a slash are the instance UIDs of agents behind the bridge.
             let managed = files.filter(|(name, file)| name.contains('/') && !is_only_reported(file));
             let names = managed.take(COLLECTORS_LIMIT + 1).map(|(name, _)| truncate(name, NAME_LIMIT).into());
-            self.managed = Some(names.collect());
+            (self.managed, self.reported_at) = (Some(names.collect()), Some(now));
             return false;
         }
         self.managed.take_if(|_| has_other_names).is_some()
+    }
+
+    /// Returns whether the report is too old to decide about this offer.
+    pub(crate) fn is_stale_for(&self, offer: &EncodedOffer, now: Instant) -> bool {
+        let is_withheld = self.withheld.as_ref().is_some_and(|(hash, _)| *hash == offer.hash);
+        self.reported_at.is_some_and(|at| at + if is_withheld { RECHECK_PERIOD } else { MAX_REPORT_AGE } < now)
     }
 
     /// Returns why a remote configuration may delete a reported collector.

@@ -175,7 +175,7 @@ impl Session {
     ) -> PerKind<Option<Bytes>> {
         let due = PerKind::from_fn(|kind| {
             let (offer, rules) = (offer.of(kind)?, kind.rules());
-            if kind == OfferKind::RemoteConfig && self.may_delete_collectors(offer, effects) {
+            if kind == OfferKind::RemoteConfig && self.may_delete_collectors(offer, triggers[kind], now, effects) {
                 return None;
             }
             let (history, status) = (self.offers[kind].get_or_insert_default(), &mut self.record.offers[kind]);

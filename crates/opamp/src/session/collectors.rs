@@ -6,8 +6,12 @@ use super::{
 };
 use crate::{
     messages::{AgentCapabilities as Capability, AgentToServer},
-    offers::EncodedOffer,
+    offers::{
+        EncodedOffer, OfferKind,
+        history::{OfferTarget, OfferTrigger},
+    },
     reports::collectors::BRIDGE_SERVICE_NAME,
+    time::Now,
 };
 
 impl Session {
@@ -16,14 +20,14 @@ impl Session {
             == Some(BRIDGE_SERVICE_NAME)
     }
 
-    pub(super) fn apply_collectors(&mut self, message: &AgentToServer, effects: &mut Effects) {
+    pub(super) fn apply_collectors(&mut self, message: &AgentToServer, now: Now, effects: &mut Effects) {
         if !self.is_bridge() {
             self.record.collectors = None;
             return;
         }
         let collectors = self.record.collectors.get_or_insert_default();
         let previous = collectors.health.clone();
-        if collectors.update(message) {
+        if collectors.update(message, now.instant) {
             self.full_state_request.open();
         }
         if collectors.health != previous {
@@ -33,9 +37,20 @@ impl Session {
 
     /// Returns whether this remote configuration may delete a collector. Records the reason, unless the session only
     /// waits for a report.
-    pub(super) fn may_delete_collectors(&mut self, offer: &EncodedOffer, effects: &mut Effects) -> bool {
+    pub(super) fn may_delete_collectors(
+        &mut self,
+        offer: &EncodedOffer,
+        trigger: OfferTrigger,
+        now: Now,
+        effects: &mut Effects,
+    ) -> bool {
         if !self.is_bridge() {
             return false;
+        }
+        let is_stale = self.record.collectors.as_ref().is_some_and(|it| it.is_stale_for(offer, now.instant));
+        if is_stale && self.would_send(offer, trigger, now) {
+            self.full_state_request.open();
+            return true;
         }
         let collectors = self.record.collectors.get_or_insert_default();
         let reason = match collectors.managed {
@@ -51,5 +66,12 @@ impl Session {
             effects.mark(Changed::Configuration);
         }
         collectors.withheld.is_some()
+    }
+
+    fn would_send(&self, offer: &EncodedOffer, trigger: OfferTrigger, now: Now) -> bool {
+        let (kind, capabilities) = (OfferKind::RemoteConfig, self.record.capabilities);
+        let target =
+            OfferTarget { rules: kind.rules(), hash: offer.hash, capabilities, status: &self.record.offers[kind] };
+        self.offers[kind].clone().unwrap_or_default().take_due(&target, trigger, now) == Ok(true)
     }
 }

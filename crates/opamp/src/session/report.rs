@@ -44,7 +44,7 @@ impl Session {
         let attributes = message.agent_description.as_ref().map(reports::attributes);
         let has_new_attributes =
             attributes.is_some() && set(&mut self.record.description, attributes, Changed::Details, effects);
-        self.apply_collectors(&message, effects);
+        self.apply_collectors(&message, now, effects);
         let record = &mut self.record;
         if let Some(health) = reported_health(&message, record.capabilities) {
             let changed = match (record.health.as_ref().is_none_or(|previous| previous.healthy), health.healthy) {
