@@ -166,7 +166,24 @@ impl ServerMessageFields {
         let mut offers = offers.0.into_iter().flatten();
         let tail = offers.next();
         offers.for_each(|offer| head.extend_from_slice(&offer));
-        Outbound { head: head.into(), tail }
+        let head = match message.custom_message {
+            Some(custom) => Bytes::from_owner(EncodedCustomMessage { head, _data: custom.data }),
+            None => head.into(),
+        };
+        Outbound { head, tail }
+    }
+}
+
+/// Keeps the data of a custom message until the message is sent. The caller's limit for such data then also covers the
+/// messages that wait for a slow reader.
+struct EncodedCustomMessage {
+    head: Vec<u8>,
+    _data: Bytes,
+}
+
+impl AsRef<[u8]> for EncodedCustomMessage {
+    fn as_ref(&self) -> &[u8] {
+        &self.head
     }
 }
 
@@ -225,5 +242,15 @@ mod tests {
             ..ServerMessageFields::default()
         };
         assert_eq!(format!("{:?}", fields.encode(uid())), "Outbound { size: 24, .. }");
+    }
+
+    #[test]
+    fn data_of_a_custom_message_is_released_only_with_the_encoded_message() {
+        let data = Bytes::from(vec![1; 100]);
+        let custom_message = Some(CustomMessage { data: data.clone(), ..CustomMessage::default() });
+        let outbound = ServerMessageFields { custom_message, ..ServerMessageFields::default() }.encode(uid());
+        assert!(!data.is_unique());
+        drop(outbound);
+        assert!(data.is_unique());
     }
 }
