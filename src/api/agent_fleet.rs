@@ -347,6 +347,7 @@ pub struct AgentCounts {
     pub unhealthy: Option<i64>,
     /// Connected members that have applied the configuration of their revision,
     /// or for which it contains none, and that have installed its packages.
+    /// A member that gets only connection settings must have applied these.
     #[schemars(range(min = 0))]
     pub up_to_date: i64,
     /// Connected members that refuse what their revision offers, or for which a

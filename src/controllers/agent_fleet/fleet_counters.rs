@@ -59,7 +59,8 @@ impl FleetCounters {
             *package_counter(counts.packages.get_or_insert_default(), reason) += 1;
         }
         counts.unsupported += i64::from(!agent.accepts_remote_config);
-        if !agent.accepts_remote_config && !agent.accepts_connection_settings && !agent.accepts_packages {
+        let takes_settings = agent.accepts_connection_settings || is_offered_settings(agent);
+        if !agent.accepts_remote_config && !takes_settings && !agent.accepts_packages {
             return;
         }
         let reported = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == *fleet_uid);
@@ -82,8 +83,15 @@ fn runs_its_revision(agent: &AgentSummary) -> bool {
     match agent.packages.map(AgentReason::verdict) {
         Some(ConditionStatus::False) => false,
         Some(ConditionStatus::True) if !agent.accepts_remote_config => true,
+        Some(ConditionStatus::Unknown) | None if !agent.accepts_remote_config => {
+            is_offered_settings(agent) && agent.progress == OfferProgress::Applied
+        }
         Some(ConditionStatus::True | ConditionStatus::Unknown) | None => is_true(agent.config_applied.as_ref()),
     }
+}
+
+fn is_offered_settings(agent: &AgentSummary) -> bool {
+    agent.connection_settings.as_ref().is_some_and(|settings| settings.offered.is_some())
 }
 
 fn package_counter(counts: &mut PackageCounts, reason: AgentReason) -> &mut i64 {
@@ -267,5 +275,21 @@ pub mod tests {
         assert_eq!((upwards.counts.failed, upwards.failures.len()), (30, 20));
         assert_eq!(upwards.failures[19].agent, "01900000-0000-7000-8000-000000000014");
         assert_eq!(upwards.failures[0].message, "no such exporter");
+    }
+
+    #[test]
+    fn agent_that_accepts_only_telemetry_settings_is_counted_by_their_result() {
+        let hash = "ab".repeat(32);
+        for (settings, up_to_date, failed) in [
+            (json!(null), 0, 0),
+            (json!({"offered": hash}), 0, 0),
+            (json!({"offered": hash, "lastReported": hash}), 1, 0),
+            (json!({"offered": hash, "failed": {"hash": hash, "error": "no route", "at": SINCE}}), 0, 1),
+        ] {
+            let mut agent = with(member(1), 2, "Unknown", "Unsupported");
+            agent["status"]["capabilities"] = json!(["ReportsOwnLogs", "ReportsConnectionSettingsStatus"]);
+            agent["status"]["connectionSettings"] = settings.clone();
+            assert_eq!(numbers(vec![agent]), [1, 1, 1, up_to_date, failed, 1], "{settings}");
+        }
     }
 }
