@@ -2,7 +2,10 @@
 //!
 //! One task updates the cache. All others only read it, and never wait for the API server.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use futures::StreamExt as _;
 use jiff::Timestamp;
@@ -49,6 +52,7 @@ impl CertificateCache {
             objects: ObjectCache::new(scope.parts()),
             by_agent: BTreeSet::new(),
             by_digest: BTreeSet::new(),
+            last_deletions: BTreeMap::new(),
             last_ca: "".into(),
         };
         let changes = broadcast::Sender::new(CHANGE_CHANNEL_CAPACITY);
@@ -70,13 +74,13 @@ impl CertificateCache {
     }
 
     /// Processes the response to a write of this replica, without waiting for the watch. Ignores the response if the
-    /// watch has already delivered a newer version, such as the answer to a request, because the watch would not
-    /// deliver that version again.
+    /// watch has already delivered a newer version, such as the answer to a request, or a later deletion. The watch
+    /// would not deliver these again.
     pub fn apply_response(&self, secret: Secret) {
-        // Resource versions are numbers that grow with each write, because they come from etcd.
-        let number = |version: Option<&str>| version?.parse::<u64>().ok();
         let mut known = self.known.write();
-        if number(known.objects.version(&ObjectKey::of(&secret))) <= number(secret.resource_version().as_deref()) {
+        let cached = version_number(known.objects.version(&ObjectKey::of(&secret)));
+        let deleted = [secret.namespace(), None].iter().find_map(|part| known.last_deletions.get(part).copied());
+        if cached.max(deleted) <= version_number(secret.resource_version().as_deref()) {
             self.update(&mut known, &None, Event::Apply(secret));
         }
     }
@@ -220,6 +224,8 @@ struct CachedCertificates {
     /// The Secrets that contain a certificate, by its digest. There are several only if a user has copied the
     /// certificate.
     by_digest: BTreeSet<([u8; 32], ObjectKey)>,
+    /// The version of the last deletion that each watch has delivered. It has delivered all earlier writes, too.
+    last_deletions: BTreeMap<WatchNamespace, u64>,
     /// The last CA bundle. The certificates share it, because nearly all agents have the same one.
     last_ca: Arc<str>,
 }
@@ -236,6 +242,11 @@ impl CachedCertificates {
     }
 
     fn apply(&mut self, part: &WatchNamespace, event: Event<Secret>) -> Vec<InstanceUid> {
+        if let Event::Delete(secret) = &event
+            && let Some(version) = version_number(secret.resource_version().as_deref())
+        {
+            self.last_deletions.insert(part.clone(), version);
+        }
         let ca = &mut self.last_ca;
         let changes = self.objects.apply(part, event, |secret: Secret| reduce(&secret, ca));
         let mut agents = Vec::new();
@@ -256,6 +267,11 @@ impl CachedCertificates {
         agents.dedup();
         agents
     }
+}
+
+/// Resource versions are numbers that grow with each write, because they come from etcd.
+fn version_number(version: Option<&str>) -> Option<u64> {
+    version?.parse().ok()
 }
 
 /// Returns what the cache keeps of a Secret. Returns `None` for an invalid Secret: the cache keeps the last valid
@@ -430,8 +446,14 @@ mod tests {
         certificates.apply_response(asked.clone());
         assert_eq!(is_answered(), Some(false));
         certificates.apply_event(&None, Event::Apply(answered));
-        certificates.apply_response(asked);
+        certificates.apply_response(asked.clone());
         assert_eq!(is_answered(), Some(true));
+        certificates.apply_event(&asked.namespace(), Event::Delete(versioned(asked.clone(), 11)));
+        certificates.apply_response(asked.clone());
+        assert_eq!(is_answered(), None, "the Secret stays deleted");
+        certificates.apply_event(&Some("bank".into()), Event::Delete(versioned(Secret::default(), 13)));
+        certificates.apply_response(versioned(asked, 12));
+        assert_eq!(is_answered(), Some(false), "it was created again, and only another watch is ahead");
     }
 
     #[test]
