@@ -28,6 +28,7 @@ if [ "${1:-}" != demo ]; then
   need actionlint "go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12"
   need promtool "apt-get install prometheus (Debian 12), apt-get install promtool (later versions)"
   need buildah "apt-get install buildah"
+  need curl "apt-get install curl"
   if [ -n "${KIND:-}" ]; then
     need kind "https://kind.sigs.k8s.io"
   else

@@ -43,6 +43,7 @@ func TestLifeCycle(t *testing.T) {
 		" -o jsonpath='{..containerStatuses[0].containerID}'; kubectl -n opamp-system get configmap opamp-ca -o jsonpath='{.data}'"
 	before := run(t, identity)
 	step("300 agents reconnect once during an upgrade", upgrade)
+	step("each replica accepts a custom message", sendCustomMessage)
 	step("the collector survives a rollback", rollback)
 	step("the collector survives uninstall and install", reinstall)
 	step("the Agent, its container and the CA are the same", func(t *testing.T) { prints(t, identity, before) })
@@ -184,7 +185,7 @@ func upgrade(t *testing.T) {
 	waitFor(t, "kubectl -n telemetry get fleet load -o jsonpath='{.status.agents.connected}'", "^300$")
 	previous := strings.Join(replicas(t), " ")
 
-	run(t, "helm upgrade opamp-operator "+chart+" -n opamp-system --set watchAllNamespaces=true --wait")
+	run(t, "helm upgrade opamp-operator "+chart+" -n opamp-system --set watchAllNamespaces=true,customMessages.enabled=true --wait")
 	waitFor(t, "kubectl -n opamp-system get pods --ignore-not-found "+previous, "^$")
 	waitFor(t, "kubectl -n telemetry get agents -l opamp.dev/fleet=load -o custom-columns=:.status.connection.replica"+
 		" | grep -cE '"+strings.Join(replicas(t), "|")+"'", "^300$")
@@ -206,6 +207,28 @@ func upgrade(t *testing.T) {
 	}
 	collectorIsServed(t)
 	run(t, "kubectl -n default wait fleet/elsewhere --for=condition=Ready")
+}
+
+// The test runs outside of the cluster, so curl connects through a forwarded port. It still verifies the Service's name.
+const forwardCurl = `exec 3< <(exec kubectl -n opamp-system port-forward --address 127.0.0.1 $TARGET :4321)
+trap "kill $! || true" EXIT
+read -t 30 -u 3 _ _ address _
+curl() { command curl -sS --max-time 30 --noproxy '*' --connect-to "::$address" "$@"; }
+`
+
+// Only one replica has the agent, so the other must forward the message.
+func sendCustomMessage(t *testing.T) {
+	_, section, _ := strings.Cut(read(t, "docs/tasks/talk-to-an-agent.md"), "\n## Send a message\n")
+	blocks := captures("(?s)```sh\n(.*?)```", section)
+	uid := run(t, "kubectl -n telemetry get agents -l opamp.dev/fleet=load -o jsonpath='{.items[0].metadata.name}'")
+	authorize, post := blocks[0], blocks[1]+strings.ReplaceAll(blocks[2], "<uid>", uid)
+	run(t, authorize)
+	t.Setenv("FOLDER", t.TempDir())
+	for _, target := range append(replicas(t), "service/opamp-operator-messages") {
+		t.Setenv("TARGET", target)
+		// The certificate gets the new name only after a new replica has become the leader.
+		waitFor(t, forwardCurl+"cd $FOLDER\n"+post, `"reason":"Accepted"`)
+	}
 	run(t, "kubectl delete --wait=false -f "+testdata+"agents.yaml")
 }
 

@@ -14,6 +14,7 @@ spec:
     - "-header=Authorization: Bearer token-of-the-load-fleet"
     - -count=300
     - -start-rate=100
+    - -custom=io.opentelemetry.pause
     - -events
     # Without a request, the pod gets so little CPU on a busy node that its TLS handshakes time out.
     resources: {requests: {cpu: 500m}}

@@ -11,6 +11,7 @@ metadata: {name: load, namespace: telemetry}
 spec:
   selector: {matchAttributes: {service.name: otelcol}}
   enrollment: {methods: [EnrollmentToken]}
+  customCapabilities: [{capability: io.opentelemetry.pause}]
 ---
 # A fleet in a namespace that the default installation does not manage.
 apiVersion: opamp.dev/v1alpha1
