@@ -1,8 +1,9 @@
 //! Checks twelve properties of the planner with random events. If a case fails, proptest prints its seed and keeps it
 //! in `proptest-regressions/`.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use jiff::Timestamp;
 use kube::ResourceExt as _;
 use proptest::{collection::vec, prelude::*, sample::select};
 use serde_json::{Value, json};
@@ -11,12 +12,12 @@ use super::simulation::{SimulatedFleet, refused};
 use crate::{
     agent_status::agent_summary::{AgentSummary, OfferProgress},
     api::{
-        agent_fleet::RevisionOutcome,
+        agent_fleet::{AgentFleetStatus, RevisionOutcome},
         condition::ConditionStatus::{self, False, True},
         reasons::FleetReason,
         rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutCounts, RolloutPhase, RolloutStatus, RolloutVerb},
     },
-    fleets::Threshold,
+    fleets::{Bucket, Threshold},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -118,12 +119,20 @@ impl RolloutModel {
 
     /// Runs without faults until the rollout ends. The user continues manual steps.
     fn finish(&mut self) {
+        let mut writes = BTreeMap::<i64, usize>::new();
         for _ in 0..30 {
+            let before = without_counters(&self.fleet);
             let verb = RolloutVerb::Continue(self.fleet.rollout().step_number());
             let is_awaited = self.fleet.reason == FleetReason::AwaitingContinue;
             self.play(if is_awaited { ModelRound { event: RolloutEvent::Command(verb), ..QUIET } } else { QUIET });
+            let writes = writes.entry(self.fleet.rollout().epoch).or_default();
+            *writes += usize::from(before != without_counters(&self.fleet));
+            assert!(*writes <= 3, "12: a step takes at most 3 writes, including those for conditions");
             if self.fleet.rollout().phase != RolloutPhase::Progressing {
-                return self.play(QUIET);
+                self.play(QUIET);
+                let idle = self.fleet.clone().wait(86_400).plan();
+                let expected = (self.fleet.status(), self.fleet.reason, 0, None);
+                return assert_eq!((&idle.status, idle.reason, idle.events.len(), idle.deadline), expected, "12: idle");
             }
         }
         panic!("the rollout does not end: {}", self.fleet.message());
@@ -142,16 +151,27 @@ impl FleetWrite<'_> {
         self.check_revisions();
         if self.is_decision() {
             self.check_offers();
+            self.check_step();
             self.check_threshold();
+        }
+        if self.before.status() != self.after.status() {
+            self.check_convergence();
         }
     }
 
+    /// Each write causes another reconcile.
+    fn check_convergence(&self) {
+        let mut fleet = self.after.clone();
+        let is_stable = (0..3).any(|_| {
+            let before = fleet.status().clone();
+            fleet.reconcile();
+            before == *fleet.status()
+        });
+        assert!(is_stable, "12: the writes end if nothing else happens");
+    }
+
     fn is_decision(&self) -> bool {
-        let decisions = |fleet: &SimulatedFleet| RolloutStatus {
-            agents: RolloutCounts::default(),
-            accepted_failures: 0,
-            ..fleet.rollout().clone()
-        };
+        let decisions = |fleet| AgentFleetStatus { conditions: Vec::new(), ..without_counters(fleet) };
         decisions(self.before) != decisions(self.after)
     }
 
@@ -183,20 +203,50 @@ impl FleetWrite<'_> {
 
     /// Returns whether a user has passed the step, or has asked for all agents at once.
     fn is_forced(&self) -> bool {
-        let (before, after) = (self.before.rollout(), self.after.rollout());
+        let before = self.before.rollout();
         let completed = self.before.status().revisions.iter().filter(|it| it.outcome == RevisionOutcome::Completed);
         let is_return = completed.take(2).any(|record| Some(&*record.hash) == self.after.wanted)
             || self.before.status().current_revision.as_deref() == self.after.wanted;
         let verbs = [RolloutVerb::Promote, RolloutVerb::Continue(before.step_number())];
-        is_return || before.at_once && after.at_once || self.command().is_some_and(|verb| verbs.contains(&verb))
+        is_return && self.before.status().update_revision != self.after.status().update_revision
+            || self.is_same_attempt() && before.at_once
+            || self.command().is_some_and(|verb| verbs.contains(&verb))
     }
 
     fn check_offers(&self) {
         let (status, rollout, offers) = (self.after.status(), self.after.rollout(), self.after.offers());
-        assert!(offers.iter().all(|it| [&status.current_revision, &status.update_revision].contains(&it)), "1");
+        let (uid, update) = (self.after.fleet.uid().unwrap(), status.update_revision.as_ref().unwrap());
+        let mut order: Vec<_> = (0..offers.len()).collect();
+        order.sort_by_cached_key(|it| {
+            (rollout.selector.is_some() && it % 5 != 0, Bucket::of(&self.after.agents[*it].uid, &uid, update))
+        });
+        let updated = match rollout.phase {
+            RolloutPhase::Completed => offers.len(),
+            RolloutPhase::RolledBack => 0,
+            RolloutPhase::Progressing | RolloutPhase::Halted => admitted(self.after).count(),
+        };
+        for (place, agent) in order.into_iter().enumerate() {
+            let expected = if place < updated { &status.update_revision } else { &status.current_revision };
+            assert_eq!(&offers[agent], expected, "1: the first agents get the update, the others the current revision");
+        }
+        let is_newer = self.before.rollout().epoch < rollout.epoch;
+        assert!(is_newer || self.before.offers() == offers, "1: replicas with the same epoch agree");
         let mut replica = self.after.clone();
         replica.fleet.status = serde_json::from_str(&serde_json::to_string(status).unwrap()).unwrap();
         assert_eq!(replica.offers(), offers, "1: replicas agree");
+    }
+
+    fn check_step(&self) {
+        let (status, rollout, offers) = (self.after.status(), self.after.rollout(), self.after.offers());
+        if self.is_same_attempt() && !rollout.at_once && rollout.attempt > 0 {
+            let connected = self.before.members.iter().filter(|it| it.is_connected()).count();
+            let reached = admitted(self.before).filter(|it| it.is_connected()).count();
+            let end = rollout.step_number() + usize::from(rollout.phase == RolloutPhase::Completed);
+            for number in self.before.rollout().step_number() + 1..end {
+                let skipped = self.after.fleet.spec.rollout.step(number).unwrap();
+                assert!(!skipped.is_manual() && skipped.size(connected) <= reached, "3: a skipped step adds no agent");
+            }
+        }
         let has_begun = !self.is_same_step() && rollout.phase == RolloutPhase::Progressing;
         let Some(step) = self.after.fleet.spec.rollout.step(rollout.step_number()).filter(|_| has_begun) else {
             return;
@@ -234,19 +284,30 @@ impl FleetWrite<'_> {
     fn check_gate(&self) {
         let (fleet, rollout) = (self.before, self.before.rollout());
         let step = fleet.fleet.spec.rollout.step(rollout.step_number()).unwrap();
-        let updated = with_update(fleet).filter(|it| it.revision.as_ref().unwrap().epoch >= rollout.attempt);
-        let (working, refusing): (Vec<_>, Vec<_>) = updated.partition(|it| it.progress == OfferProgress::Applied);
-        let has_soaked = |agent: &&AgentSummary| {
-            let revision = agent.revision.as_ref().unwrap();
-            let is_healthy = revision.was_unhealthy || agent.healthy.as_ref().unwrap().status == True;
-            let since = revision.undisturbed_since;
-            // A new leader has not seen the soak so far.
-            let since = if agent.is_connected() { since.max(fleet.leading_since) } else { since };
-            is_healthy && since + step.soak_time() <= fleet.now
-        };
-        assert!(!step.is_manual() && working.iter().any(has_soaked), "3: an agent has succeeded");
+        let (start, soak) = (rollout.step_started_at.as_ref().unwrap().0, step.soak_time());
+        let first_soak = fleet.fleet.spec.rollout.steps[0].soak_time();
+        let (mut succeeded, mut blocking, mut evaluated) = (0, 0, 0);
+        for agent in admitted(fleet).filter(|it| it.is_connected() || has_update(fleet, it)) {
+            let has_soaked = |soak: Duration| {
+                working_since(fleet, agent).is_some_and(|since| {
+                    if agent.is_connected() {
+                        // A new step and a new leader begin the soak again.
+                        since.max(start).max(fleet.leading_since) + soak <= fleet.now
+                    } else {
+                        soak.is_zero() || since + soak <= agent.connected.as_ref().unwrap().since
+                    }
+                })
+            };
+            let is_excused = agent.created > Some(start) || !agent.is_connected() && has_soaked(first_soak);
+            let refuses = has_update(fleet, agent) && agent.progress != OfferProgress::Applied;
+            succeeded += usize::from(has_soaked(soak));
+            blocking += usize::from(refuses || !has_soaked(soak) && !is_excused);
+            evaluated += 1;
+        }
+        assert!(!step.is_manual() && succeeded > 0, "3: an agent has succeeded");
         let accepted = usize::try_from(rollout.accepted_failures).unwrap();
-        assert!(refusing.len() <= tolerated(fleet).max(accepted), "3: few agents have failed");
+        let tolerated = tolerated(fleet, evaluated, fleet.members.len());
+        assert!(blocking <= tolerated.max(accepted), "3: few agents have failed or are pending");
     }
 
     fn check_revisions(&self) {
@@ -262,12 +323,36 @@ impl FleetWrite<'_> {
 
     fn check_ready(&self) {
         let fleet = self.after;
-        if fleet.reason == FleetReason::Completed && fleet.wanted.is_some() {
-            assert!(fleet.offers().iter().all(|offer| offer.as_deref() == fleet.wanted), "10: all get the spec");
-            let refusing = with_update(fleet).filter(|it| it.is_connected() && it.progress != OfferProgress::Applied);
-            assert!(refusing.count() <= tolerated(fleet), "10: few agents refuse it");
+        let is_present = |it: &AgentSummary| {
+            it.is_connected() || fleet.now < it.connected.as_ref().unwrap().since + Duration::from_secs(60)
+        };
+        let present = fleet.members.iter().filter(|it| is_present(it)).count();
+        let (working, refusing): (Vec<_>, Vec<_>) =
+            with_update(fleet).partition(|it| it.progress == OfferProgress::Applied);
+        let is_tolerated = refusing.iter().filter(|it| is_present(it)).count() <= tolerated(fleet, present, present);
+        if fleet.reason == FleetReason::Completed {
+            // Invalid inputs have their own reason, which takes precedence.
+            let wanted = fleet.wanted.or_else(|| fleet.status().update_revision.as_deref());
+            assert!(fleet.offers().iter().all(|offer| offer.as_deref() == wanted), "10: all get the spec");
+            assert_eq!(fleet.status().current_revision.as_deref(), wanted, "10: the rollout has ended");
+            assert!(is_tolerated, "10: few agents refuse it");
+            assert!(present > 0 || refusing.is_empty(), "10: the agents have not exited with an error");
+        } else if fleet.reason == FleetReason::AgentsFailed {
+            let is_unproven = !refusing.is_empty() && !working.iter().any(|it| it.is_connected());
+            assert!(!is_tolerated || is_unproven, "10: only refusals fail a completed rollout");
         }
     }
+}
+
+fn without_counters(fleet: &SimulatedFleet) -> AgentFleetStatus {
+    let rollout = RolloutStatus { agents: RolloutCounts::default(), accepted_failures: 0, ..fleet.rollout().clone() };
+    AgentFleetStatus { rollout: Some(rollout), agents: None, failures: Vec::new(), ..fleet.status().clone() }
+}
+
+/// Returns the members that are offered the update.
+fn admitted(fleet: &SimulatedFleet) -> impl Iterator<Item = &AgentSummary> {
+    let offers = fleet.members.iter().zip(fleet.offers());
+    offers.filter(|(_, offer)| *offer == fleet.status().update_revision).map(|(agent, _)| &**agent)
 }
 
 fn with_update(fleet: &SimulatedFleet) -> impl Iterator<Item = &AgentSummary> {
@@ -275,9 +360,29 @@ fn with_update(fleet: &SimulatedFleet) -> impl Iterator<Item = &AgentSummary> {
     fleet.members.iter().map(AsRef::as_ref).filter(move |it| it.revision.as_ref().map(|it| &*it.hash) == update)
 }
 
-fn tolerated(fleet: &SimulatedFleet) -> usize {
-    let all = i64::try_from(fleet.members.len()).unwrap();
-    fleet.fleet.spec.rollout.tolerated_failures(all, all).try_into().unwrap()
+/// Returns whether the agent has got the update in this attempt.
+fn has_update(fleet: &SimulatedFleet, agent: &AgentSummary) -> bool {
+    let revision = agent.revision.as_ref().unwrap();
+    Some(&*revision.hash) == fleet.status().update_revision.as_deref() && revision.epoch >= fleet.rollout().attempt
+}
+
+/// Returns since when the agent runs the update without a fault.
+fn working_since(fleet: &SimulatedFleet, agent: &AgentSummary) -> Option<Timestamp> {
+    let revision =
+        agent.revision.as_ref().filter(|_| has_update(fleet, agent) && agent.progress == OfferProgress::Applied)?;
+    let Some(health) = agent.healthy.as_ref().filter(|_| !revision.was_unhealthy) else {
+        return Some(revision.undisturbed_since);
+    };
+    (health.status == True).then(|| health.since.max(revision.undisturbed_since))
+}
+
+/// Computes `maxFailures` of the strategies without the code under test.
+fn tolerated(fleet: &SimulatedFleet, evaluated: usize, all: usize) -> usize {
+    match json!(fleet.fleet.spec.rollout.max_failures).as_str() {
+        Some("2%") => evaluated / 50,
+        Some("25%") => evaluated / 4,
+        _ => 3 * evaluated / all.max(1),
+    }
 }
 
 proptest! {
@@ -295,7 +400,27 @@ proptest! {
         model.play(QUIET);
         model.finish();
         prop_assert_eq!(model.fleet.reason, FleetReason::Completed, "9: a good update completes");
-        prop_assert_eq!(&model.fleet.wait(86_400).plan().status, model.fleet.status(), "12: no write while idle");
+    }
+
+    #[test]
+    fn good_update_completes_however_many_agents_are_offline(
+        offline in vec(prop::bool::weighted(0.6), 0..20), strategy in select(strategies()), rounds in vec(round(), 0..30),
+    ) {
+        let mut model = RolloutModel { fleet: SimulatedFleet::with(offline.len() + 1, &strategy), writes: 0 };
+        model.fleet.edit("second").set_connected((1..=offline.len()).filter(|it| offline[it - 1]), False);
+        for round in rounds {
+            use RolloutEvent::{Connection, Join, Nothing, Pause};
+            let event = if matches!(round.event, Connection(_, True) | Join | Pause(_)) { round.event } else { Nothing };
+            // All rounds together are shorter than the timeout of a step, so no status arrives too late.
+            model.play(ModelRound { event, seconds: 30, ..round });
+        }
+        model.play(ModelRound { event: RolloutEvent::Pause(false), ..QUIET });
+        model.finish();
+        prop_assert_eq!(model.fleet.reason, FleetReason::Completed, "9");
+        let size = model.fleet.agents.len();
+        model.fleet.set_connected(0..size, True);
+        model.play(QUIET);
+        prop_assert_eq!(model.fleet.having("second").len(), size, "9: the others get it when they return");
     }
 
     #[test]
