@@ -4,9 +4,8 @@ use std::{sync::Arc, time::Instant};
 
 use opamp::{
     InstanceUid,
-    messages::CustomMessage,
     reports::{EffectiveConfigSummary, EffectiveConfigText},
-    session::{ConnectionId, Outbound},
+    session::{ConnectionId, OneTimeMessage, Outbound},
 };
 use prometheus_client::metrics::counter::Counter;
 
@@ -45,7 +44,7 @@ pub enum AgentAction {
     ReserveApprovalSlot(Arc<FleetEntry>, AgentClient),
     StoreText(ReportedText),
     /// Passes on a message from the agent, with the fleet that admits it.
-    PublishCustomMessage(Option<Arc<FleetEntry>>, CustomMessage),
+    Publish(Option<Arc<FleetEntry>>, OneTimeMessage),
     SubmitRequest(CertificateSubmission),
     AuditRefusedRequest(CertificateHolder, String),
     Audit(AccessDecision),

@@ -21,6 +21,7 @@ mod client;
 mod connection_settings;
 mod connections;
 mod credential_verifier;
+mod custom_messages;
 mod deadlines;
 mod disconnect;
 mod duplicate_uid;
@@ -45,7 +46,7 @@ use std::{
     time::Duration,
 };
 
-use opamp::{InstanceUid, messages::CustomMessage, session::CustomMessageError};
+use opamp::{InstanceUid, session::OneTimeMessage};
 use opamp_server::ServerCertificate;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -97,8 +98,8 @@ pub struct BridgeDependencies {
     pub listener: Arc<ServerCertificate>,
 }
 
-/// Receives each custom message of an agent, with the fleet that admits the agent. It must not block.
-type CustomMessageSubscriber = Box<dyn Fn(Option<&Arc<FleetEntry>>, InstanceUid, CustomMessage) + Send + Sync>;
+/// Receives each one-time message of an agent, with the fleet that admits the agent. It must not block.
+type MessageSubscriber = Box<dyn Fn(Option<&Arc<FleetEntry>>, InstanceUid, OneTimeMessage) + Send + Sync>;
 
 /// The sessions of this replica and their dependencies.
 pub struct Bridge {
@@ -120,7 +121,7 @@ pub struct Bridge {
     write_warning_limiter: LogLimiter<(String, String), ()>,
     /// Limits the audit lines for decisions that clients can trigger at any rate.
     access_log: AccessAuditLog,
-    custom_message_subscriber: OnceLock<CustomMessageSubscriber>,
+    subscriber: OnceLock<MessageSubscriber>,
     metrics: SessionMetrics,
 }
 
@@ -141,7 +142,7 @@ impl Bridge {
             pending_approvals: Mutex::new(PendingApprovals::new(settings.max_pending)),
             write_warning_limiter: LogLimiter::new(WRITE_WARNING_INTERVAL, MAX_KINDS),
             access_log: AccessAuditLog::default(),
-            custom_message_subscriber: OnceLock::new(),
+            subscriber: OnceLock::new(),
             settings,
             parts,
             metrics,
@@ -149,18 +150,7 @@ impl Bridge {
     }
 
     /// Sets the only subscriber. It is not a dependency, because it needs the bridge for its replies.
-    pub fn subscribe_to_custom_messages(&self, subscriber: CustomMessageSubscriber) {
-        self.custom_message_subscriber.get_or_init(|| subscriber);
-    }
-
-    /// Queues a custom message for a member of a fleet in this namespace.
-    pub fn send_custom_message(
-        &self,
-        namespace: &str,
-        uid: InstanceUid,
-        message: CustomMessage,
-    ) -> Result<(), CustomMessageError> {
-        let slot = self.sessions.find(uid).ok_or(CustomMessageError::AgentOffline)?;
-        self.update_slot(&slot, None, |update| update.send_custom_message(namespace, message)).0
+    pub fn subscribe(&self, subscriber: MessageSubscriber) {
+        self.subscriber.get_or_init(|| subscriber);
     }
 }

@@ -89,8 +89,8 @@ impl Bridge {
             AgentAction::RefreshFleet(fleet) => self.parts.fleet_cache.request_refresh(&fleet.namespace, &fleet.name),
             AgentAction::ReserveApprovalSlot(fleet, client) => self.reserve_slot(uid, &fleet.namespace, &client),
             AgentAction::StoreText(text) => self.store_text(uid, &text),
-            AgentAction::PublishCustomMessage(fleet, message) => {
-                if let Some(publish) = self.custom_message_subscriber.get() {
+            AgentAction::Publish(fleet, message) => {
+                if let Some(publish) = self.subscriber.get() {
                     publish(fleet.as_ref(), uid, message);
                 }
             }

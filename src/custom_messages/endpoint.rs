@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use opamp::{InstanceUid, messages::CustomMessage, session::CustomMessageError};
+use opamp::{InstanceUid, messages::CustomMessage, session::custom::CustomMessageError};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use tokio::time::timeout;
 

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
-use opamp::{InstanceUid, messages::CustomMessage, session::CustomMessageError};
+use opamp::{InstanceUid, messages::CustomMessage, session::custom::CustomMessageError};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

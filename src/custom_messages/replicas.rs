@@ -1,7 +1,7 @@
 //! Forwards a request to the replica that serves its agent. That replica checks the client's token again, so replicas
 //! need no credentials for each other.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
@@ -23,8 +23,10 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::cloud_event;
-use crate::kubernetes::{describe, leases::heartbeat::messages_address};
+use crate::kubernetes::{describe, leases::heartbeat::replica_annotation};
 
+/// Annotation of a Lease with the address at which the replica accepts custom messages.
+pub const ADDRESS_ANNOTATION: &str = "opamp.dev/messages-address";
 /// Marks a forwarded request. No replica forwards it again.
 pub(super) const FORWARDED: &str = "opamp-forwarded";
 
@@ -61,7 +63,8 @@ impl ReplicaClient {
         head: &Parts,
         data: Bytes,
     ) -> anyhow::Result<Response<Full<Bytes>>> {
-        let address = messages_address(&self.leases, replica).await.map_err(|error| anyhow!(describe(&error)))?;
+        let address = replica_annotation(&self.leases, replica, ADDRESS_ANNOTATION).await;
+        let address = address.map_err(|error| anyhow!(describe(&error)))?.and_then(|it| it.parse::<SocketAddr>().ok());
         let address = address.context("it has stopped, or has no address for custom messages")?;
         let mut request =
             Request::post(format!("{}://{address}{}", self.scheme, head.uri.path())).header(FORWARDED, "1");

@@ -1,11 +1,12 @@
 //! Connects custom messages to the bridge, and serves the port for clients that send them.
 
-use std::{convert::Infallible, env, net::SocketAddr, sync::Arc, time::Duration};
+use std::{convert::Infallible, env, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kube::Api;
+use opamp::session::OneTimeMessage;
 use opamp_server::{ListenerTls, ServerCertificate};
 use prometheus_client::{metrics::family::Family, registry::Registry};
 use tokio::{
@@ -21,7 +22,7 @@ use crate::{
     custom_messages::{
         endpoint::MessageEndpoint,
         quota::LocalAgents,
-        replicas::ReplicaClient,
+        replicas::{ADDRESS_ANNOTATION, ReplicaClient},
         sinks::{SinkDependencies, Sinks},
     },
     kubernetes::events::Publisher,
@@ -35,13 +36,13 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum size of the head of a request in bytes.
 const HEAD_LIMIT: usize = 32 << 10;
 
-/// Starts both directions. They run until the process ends. Returns the address at which other replicas reach the port.
+/// Starts both directions. They run until the process ends. Returns the annotation for this replica's Lease.
 pub(super) async fn start(
     settings: &OperatorSettings,
     serving: &ServingParts,
     certificate: &Arc<ServerCertificate>,
     registry: &mut Registry,
-) -> anyhow::Result<Option<SocketAddr>> {
+) -> anyhow::Result<Option<(String, String)>> {
     let bridge = Arc::clone(&serving.bridge);
     let agents = LocalAgents::new(Box::new(move |namespace, uid, it| bridge.send_custom_message(namespace, uid, it)));
     let (client, replica) = (&settings.client, &settings.holder.replica);
@@ -53,7 +54,11 @@ pub(super) async fn start(
         agents: Arc::clone(&agents),
     };
     let sinks = Sinks::new(parts, registry);
-    serving.bridge.subscribe_to_custom_messages(Box::new(move |fleet, uid, it| sinks.publish(fleet, uid, it)));
+    serving.bridge.subscribe(Box::new(move |fleet, uid, message| {
+        if let OneTimeMessage::Custom(message) = message {
+            sinks.publish(fleet, uid, message);
+        }
+    }));
 
     let Some(address) = settings.arguments.messages_listen else { return Ok(None) };
     let certificate = settings.tls_secret().map(|_| Arc::clone(certificate));
@@ -74,7 +79,7 @@ pub(super) async fn start(
         address.set_ip(own.context("set POD_IP or --messages-listen to an address that other replicas can reach")?);
     }
     tokio::spawn(admin::accept(listener, CONNECTIONS, move |stream| serve(stream, tls.clone(), Arc::clone(&endpoint))));
-    Ok(Some(address))
+    Ok(Some((ADDRESS_ANNOTATION.into(), address.to_string())))
 }
 
 async fn serve(stream: TcpStream, tls: Option<ListenerTls>, endpoint: Arc<MessageEndpoint>) {

@@ -100,7 +100,7 @@ impl Operator {
         let server = (settings.server_limits()?, opamp_server::ListenerMetrics::register(&mut registry));
         let metrics = registry.sub_registry_with_prefix(PREFIX);
         settings.register_metrics(metrics);
-        let messages = custom_messages::start(&settings, &serving, &certificate, metrics).await?;
+        let annotation = custom_messages::start(&settings, &serving, &certificate, metrics).await?;
         let (client, namespace, holder) = (&settings.client, &settings.namespace, &settings.holder);
         let (election, leading) = Election::new(client.clone(), namespace, holder.clone(), metrics);
         let context = Arc::new(serving.controllers(&settings, metrics));
@@ -127,7 +127,7 @@ impl Operator {
             let others = leases::warn_of_others(client.clone(), namespace.clone());
             background.push(OperatorTask::start_future("search for other operators", &failure, others));
         }
-        let lease = ReplicaLease::new(client.clone(), namespace, holder.clone()).with_messages_address(messages);
+        let lease = ReplicaLease::new(client.clone(), namespace, holder.clone()).with_annotations(annotation);
         background.push(OperatorTask::start("heartbeat", &failure, |stop| lease.run(stop)));
         let election = OperatorTask::start("election", &failure, |stop| election.run(stop));
         let controllers = OperatorTask::start_future("controllers", &failure, controllers::run(context, leading));

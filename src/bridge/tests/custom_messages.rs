@@ -4,7 +4,7 @@ use std::sync::mpsc;
 
 use opamp::{
     messages::{AgentToServer, CustomCapabilities, CustomMessage},
-    session::CustomMessageError,
+    session::custom::CustomMessageError,
 };
 
 use super::{
@@ -32,7 +32,7 @@ fn report(agent: &mut Agent) -> AgentToServer {
 /// Returns for each published message whether it has a fleet.
 fn subscribe(replica: &Replica) -> mpsc::Receiver<bool> {
     let (sender, receiver) = mpsc::channel();
-    replica.bridge.subscribe_to_custom_messages(Box::new(move |fleet, _, _| sender.send(fleet.is_some()).unwrap()));
+    replica.bridge.subscribe(Box::new(move |fleet, _, _| sender.send(fleet.is_some()).unwrap()));
     receiver
 }
 

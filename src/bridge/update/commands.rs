@@ -18,7 +18,7 @@ impl AgentUpdate<'_> {
             self.state.session.reoffer();
         }
         if requests.restart != previous.restart && requests.restart.as_ref().is_some_and(is_ours) {
-            self.state.session.restart();
+            self.state.session.enqueue(OneTimeMessage::Restart);
         }
         if requests.reidentify != previous.reidentify
             && requests.reidentify.as_ref().is_some_and(is_ours)

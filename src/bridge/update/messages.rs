@@ -48,8 +48,7 @@ impl AgentUpdate<'_> {
         self.redact(&mut inbound.message);
         inbound.remote = Some(client.connection.remote);
         let has_components = inbound.message.available_components.is_some();
-        let custom_message = inbound.message.custom_message.clone();
-        let processed = self.state.session.receive(inbound, client.channel(), self.now);
+        let mut processed = self.state.session.receive(inbound, client.channel(), self.now);
         if has_components {
             self.state.session.share_component_names(|names| self.inputs.component_names.lock().intern(names));
         }
@@ -64,8 +63,8 @@ impl AgentUpdate<'_> {
             self.state.assignment.invalidate();
         }
         self.refresh();
-        if let Some(message) = custom_message.filter(|_| processed.is_new()) {
-            self.receive_custom_message(message);
+        if let Some(message) = processed.one_time.take() {
+            self.act(AgentAction::Publish(self.state.admitting_fleet().cloned(), message));
         }
         let takes_offer = processed.takes_offer();
         if let Some(request) = request.filter(|_| takes_offer) {
@@ -127,6 +126,14 @@ impl AgentUpdate<'_> {
             self.apply(|session, now| session.push(&offer, now));
             self.needs_push = false;
         }
+    }
+
+    /// Returns the session if a fleet in this namespace admits the agent. A push sends what the caller queues.
+    pub fn session_in(&mut self, namespace: &str) -> Option<&mut Session> {
+        self.refresh();
+        self.state.admitting_fleet().filter(|fleet| fleet.namespace == namespace)?;
+        self.needs_push = true;
+        Some(&mut self.state.session)
     }
 
     /// Handles the proof that a WebSocket is alive.

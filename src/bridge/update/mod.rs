@@ -7,13 +7,11 @@
 //! | `offers` | the agent's fleet, its approval, and what it gets |
 //! | `certificate_requests` | certificate requests |
 //! | `commands` | what users request in the spec of the agent |
-//! | `custom_messages` | custom capabilities and messages |
 //! | `objects` | changes in the cluster, and sessions at other replicas |
 
 mod access;
 pub mod certificate_requests;
 mod commands;
-mod custom_messages;
 mod messages;
 mod objects;
 mod offers;

@@ -34,7 +34,7 @@ impl AgentUpdate<'_> {
         self.refresh_prerequisites();
         self.refresh_connection_settings(presence.channel);
         self.forget_previous_secrets();
-        self.refresh_custom_capabilities();
+        self.needs_push |= self.state.refresh_custom_capabilities();
         self.review_open_request();
         self.request_approval_slot();
         self.audit_admission();

@@ -1,6 +1,6 @@
 //! The heartbeat of one replica: a Lease that it renews. The leader uses these Leases to find replicas that are gone.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use futures::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -21,8 +21,6 @@ use crate::kubernetes::{WatchClient, watch_config};
 const ROLE_LABEL: &str = "opamp.dev/lease";
 /// The value of [`ROLE_LABEL`].
 const ROLE_REPLICA: &str = "replica";
-/// Annotation with the address at which the replica accepts custom messages.
-const MESSAGES_ADDRESS: &str = "opamp.dev/messages-address";
 
 /// This replica's own Lease.
 pub struct ReplicaLease {
@@ -41,10 +39,10 @@ impl ReplicaLease {
         Self { lock: LeaseLock::new(api, name, me, labels), is_conflict_logged: false }
     }
 
-    /// Publishes the address at which this replica accepts custom messages.
+    /// Publishes values that other replicas read with [`replica_annotation`].
     #[must_use]
-    pub fn with_messages_address(mut self, address: Option<SocketAddr>) -> Self {
-        self.lock.annotations.extend(address.map(|address| (MESSAGES_ADDRESS.into(), address.to_string())));
+    pub fn with_annotations(mut self, annotations: impl IntoIterator<Item = (String, String)>) -> Self {
+        self.lock.annotations.extend(annotations);
         self
     }
 
@@ -78,10 +76,9 @@ fn lease_name(replica: &str) -> String {
     format!("opamp-replica-{replica}")
 }
 
-/// Reads the address at which a replica accepts custom messages.
-pub async fn messages_address(leases: &Api<Lease>, replica: &str) -> kube::Result<Option<SocketAddr>> {
-    let lease = leases.get_opt(&lease_name(replica)).await?;
-    Ok(lease.and_then(|lease| lease.annotations().get(MESSAGES_ADDRESS)?.parse().ok()))
+/// Reads an annotation of the Lease of a replica.
+pub async fn replica_annotation(leases: &Api<Lease>, replica: &str, key: &str) -> kube::Result<Option<String>> {
+    Ok(leases.get_opt(&lease_name(replica)).await?.and_then(|lease| lease.annotations().get(key).cloned()))
 }
 
 /// Records the heartbeats of all replicas until the future is dropped. `namespace` is the operator's namespace.

@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 use super::{
     Session,
-    duplicate_uid::Sender,
-    effects::{AgentMessage, Changed, Effects, ProcessedMessage, ReidentificationReason, SenderKind},
+    effects::{Changed, Effects},
     one_time::{CertificateAnswer, OneTimeMessage},
-    presence::{DEFAULT_INTERVAL, SessionEnd},
-    reply::{LastReply, MessageRefusal, Outbound, ServerMessageFields, assign_new_uid, refuse, server_capabilities},
+    presence::DEFAULT_INTERVAL,
+    receive::{AgentMessage, ProcessedMessage, SenderKind},
+    reply::{LastReply, MessageRefusal, Outbound, ServerMessageFields, refuse, server_capabilities},
 };
 use crate::{
     channel::Channel,
@@ -45,7 +45,7 @@ impl Session {
     pub fn push(&mut self, offer: &Offer, now: Now) -> Effects {
         let mut effects = Effects::default();
         let Some(channel @ Channel::WebSocket(_)) = self.channel() else { return effects };
-        while let Some(message) = self.dequeue(OfferTrigger::Push, now, &mut effects) {
+        while let Some(message) = self.dequeue_urgent(OfferTrigger::Push, now, &mut effects) {
             effects.send.push((channel, message));
             if self.channel() != Some(channel) {
                 return effects;
@@ -62,12 +62,13 @@ impl Session {
             let fields = ServerMessageFields { offers, flags, capabilities, ..ServerMessageFields::default() };
             effects.send.push((channel, fields.encode(self.uid)));
         }
-        self.push_custom(channel, &mut effects);
-        effects.send.extend(self.take_restart(0).map(|command| (channel, command)));
+        while let one_time @ Some(_) = self.dequeue_for(&ServerMessageFields::default(), OfferTrigger::Push) {
+            effects.send.push((channel, ServerMessageFields { one_time, ..Default::default() }.encode(self.uid)));
+        }
         effects
     }
 
-    /// Creates the reply to the agent of the session. An error or a one-time message excludes everything else (S2A-05),
+    /// Creates the reply to the agent of the session. An error or an urgent message excludes everything else (S2A-05),
     /// so offers, capabilities and report requests then wait for a push or the next reply.
     fn reply(&mut self, message: AgentMessage, offer: &Offer, now: Now, effects: &mut Effects) -> Outbound {
         let AgentMessage { has_status, is_repeated, has_request } = message;
@@ -84,7 +85,7 @@ impl Session {
             }
         }
         let trigger = if is_repeated { OfferTrigger::ReplyToRetransmission } else { OfferTrigger::Reply };
-        if let Some(message) = self.dequeue(trigger, now, effects) {
+        if let Some(message) = self.dequeue_urgent(trigger, now, effects) {
             self.last_reply.is_exclusive = true;
             return message;
         }
@@ -101,26 +102,14 @@ impl Session {
         self.last_reply = LastReply { has_offer, is_repeated, ..LastReply::default() };
         [self.last_reply.flags, self.last_reply.capabilities] = [flags, capabilities].map(|bits| bits.to_le_bytes()[0]);
         let fields = ServerMessageFields { offers, flags, capabilities, ..ServerMessageFields::default() };
-        let fields = self.with_custom(fields, trigger);
-        let is_idle = flags == 0 && !has_offer.0.contains(&true) && !self.has_custom_content(&fields);
-        if is_idle && let Some(command) = self.take_restart(capabilities) {
-            return command;
-        }
-        fields.encode(self.uid)
-    }
-
-    /// Queues a message for [`Self::push`] or the next reply, unless the same message already waits.
-    pub fn enqueue(&mut self, message: OneTimeMessage) {
-        let queue = self.queue.get_or_insert_default();
-        if !queue.waiting.contains(&message) {
-            queue.waiting.push_back(message);
-        }
+        let one_time = self.dequeue_for(&fields, trigger);
+        ServerMessageFields { one_time, ..fields }.encode(self.uid)
     }
 
     /// Returns whether the last reply had to omit what may be due. Call [`Self::push`] in that case.
     #[must_use]
     pub fn needs_push_after_reply(&self) -> bool {
-        self.last_reply.is_exclusive || self.is_restart_due
+        self.last_reply.is_exclusive || self.queue.as_ref().is_some_and(|queue| !queue.waiting.is_empty())
     }
 
     /// Records the decision about the agent's last certificate request. It replaces earlier decisions.
@@ -134,35 +123,6 @@ impl Session {
                 None
             }
         };
-    }
-
-    /// Removes the messages that no longer apply.
-    pub(super) fn cancel(&mut self, is_obsolete: fn(&OneTimeMessage) -> bool) {
-        if let Some(queue) = &mut self.queue {
-            queue.waiting.retain(|message| !is_obsolete(message));
-            queue.last_reply.take_if(|message| is_obsolete(message));
-        }
-    }
-
-    /// Returns the next one-time message for the connected agent.
-    fn dequeue(&mut self, trigger: OfferTrigger, now: Now, effects: &mut Effects) -> Option<Outbound> {
-        let (presence, mut queue) = (self.presence?, self.queue.take()?);
-        let repeated = queue.last_reply.take().filter(|_| trigger == OfferTrigger::ReplyToRetransmission);
-        let message = repeated.or_else(|| queue.waiting.pop_front())?;
-        queue.last_reply = (trigger != OfferTrigger::Push).then(|| message.clone());
-        self.queue = Some(queue);
-        let sender = Sender { channel: presence.channel, message: self.last_message, remote: presence.remote };
-        Some(match &message {
-            OneTimeMessage::Reidentify(to) => self.move_to(*to, sender, now, effects),
-            OneTimeMessage::NewUid => {
-                let to = self.reidentify(sender, ReidentificationReason::Duplicate, now, effects);
-                self.mark_disconnected(SessionEnd::Reidentified, now, effects);
-                assign_new_uid(self.uid, to)
-            }
-            OneTimeMessage::CertificateRefusal(reason) => {
-                refuse(Some(self.uid), &MessageRefusal::Certificate { reason })
-            }
-        })
     }
 
     /// Returns the offers that are due, and records them as sent.

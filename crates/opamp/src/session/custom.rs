@@ -1,20 +1,7 @@
 //! Custom capabilities and custom messages.
-//!
-//! Unlike one-time messages, a custom message shares a `ServerToAgent` with other content. So a steady stream of them
-//! does not delay the offers for an agent that polls.
 
-use std::collections::VecDeque;
-
-use super::{
-    Session,
-    effects::{Effects, ProcessedMessage, SenderKind},
-    reply::ServerMessageFields,
-};
-use crate::{
-    channel::Channel,
-    messages::{CustomCapabilities, CustomMessage},
-    offers::history::OfferTrigger,
-};
+use super::{Session, one_time::OneTimeMessage, reply::ServerMessageFields};
+use crate::messages::{CustomCapabilities, CustomMessage};
 
 /// Maximum number of messages that wait for one agent. An agent that polls every 30 s needs 8 minutes for them.
 const QUEUE_LIMIT: usize = 16;
@@ -36,40 +23,14 @@ pub enum CustomMessageError {
     QueueFull,
 }
 
-/// The custom capabilities and messages for one agent. The session drops them when the agent disconnects.
-#[derive(Debug, Default)]
-pub(super) struct CustomOutbox {
-    capabilities: Vec<String>,
-    is_announced: bool,
-    waiting: VecDeque<CustomMessage>,
-    /// The message in the last reply. A retransmission gets it again (RTY-02).
-    last_reply: Option<CustomMessage>,
-}
-
-impl CustomOutbox {
-    /// Adds what is due to a message. The list accompanies the server's other capabilities (CUS-02, AMB-38).
-    fn add_to(&mut self, fields: &mut ServerMessageFields, of_agent: &[String], trigger: OfferTrigger) {
-        if !std::mem::replace(&mut self.is_announced, true) || fields.capabilities != 0 {
-            fields.custom_capabilities = Some(CustomCapabilities { capabilities: self.capabilities.clone() });
-        }
-        self.waiting.retain(|it| self.capabilities.contains(&it.capability) && of_agent.contains(&it.capability));
-        let repeated = self.last_reply.take().filter(|_| trigger == OfferTrigger::ReplyToRetransmission);
-        fields.custom_message = repeated.or_else(|| self.waiting.pop_front());
-        if trigger != OfferTrigger::Push {
-            self.last_reply.clone_from(&fields.custom_message);
-        }
-    }
-}
-
 impl Session {
     /// Sets the server's custom capabilities for the agent, until it disconnects (CUS-01). Returns whether they have
     /// changed. [`Self::push`] or the next reply then contains them.
     pub fn set_custom_capabilities<'a>(&mut self, names: impl Iterator<Item = &'a String> + Clone) -> bool {
-        let previous = self.custom.iter().flat_map(|custom| &custom.capabilities);
+        let previous = self.queue.iter().flat_map(|queue| &queue.custom_capabilities).flat_map(|(names, _)| names);
         let is_changed = self.channel().is_some() && previous.ne(names.clone());
         if is_changed {
-            let custom = self.custom.get_or_insert_default();
-            (custom.capabilities, custom.is_announced) = (names.cloned().collect(), false);
+            self.queue.get_or_insert_default().custom_capabilities = Some((names.cloned().collect(), false));
         }
         is_changed
     }
@@ -77,56 +38,32 @@ impl Session {
     /// Queues a message for [`Self::push`] or the next replies (CUS-06).
     pub fn send_custom_message(&mut self, message: CustomMessage) -> Result<(), CustomMessageError> {
         self.channel().ok_or(CustomMessageError::AgentOffline)?;
-        let custom = self.custom.as_mut().filter(|custom| custom.capabilities.contains(&message.capability));
-        let custom = custom.ok_or(CustomMessageError::UnknownToServer)?;
+        let queue = self.queue.as_deref_mut().ok_or(CustomMessageError::UnknownToServer)?;
+        if !queue.custom_capabilities.iter().any(|(names, _)| names.contains(&message.capability)) {
+            return Err(CustomMessageError::UnknownToServer);
+        }
         if !self.record.custom_capabilities.contains(&message.capability) {
             return Err(CustomMessageError::UnknownToAgent);
         }
-        if custom.waiting.len() >= QUEUE_LIMIT {
+        if queue.waiting.iter().filter(|it| matches!(it, OneTimeMessage::Custom(_))).count() >= QUEUE_LIMIT {
             return Err(CustomMessageError::QueueFull);
         }
-        custom.waiting.push_back(message);
+        queue.waiting.push_back(OneTimeMessage::Custom(message));
         Ok(())
     }
 
-    /// Adds the custom capabilities and the next custom message, if they are due.
-    pub(super) fn with_custom(
-        &mut self,
-        mut fields: ServerMessageFields,
-        trigger: OfferTrigger,
-    ) -> ServerMessageFields {
-        if let Some(custom) = &mut self.custom {
-            custom.add_to(&mut fields, &self.record.custom_capabilities, trigger);
-        }
-        fields
+    /// Returns the custom capabilities if they are new, or accompany the server's other capabilities (CUS-02, AMB-38).
+    pub(super) fn due_custom_capabilities(&mut self, fields: &ServerMessageFields) -> Option<CustomCapabilities> {
+        let (names, is_announced) = self.queue.as_mut()?.custom_capabilities.as_mut()?;
+        let is_due = !std::mem::replace(is_announced, true) || fields.capabilities != 0;
+        is_due.then(|| CustomCapabilities { capabilities: names.clone() })
     }
 
-    /// Returns whether a reply has custom content that the next reply does not repeat.
-    pub(super) fn has_custom_content(&self, fields: &ServerMessageFields) -> bool {
-        fields.custom_message.is_some() || fields.custom_capabilities.is_some() && self.channel() != Some(Channel::Http)
-    }
-
-    /// Sends changed custom capabilities and all waiting custom messages.
-    pub(super) fn push_custom(&mut self, channel: Channel, effects: &mut Effects) {
-        loop {
-            let fields = self.with_custom(ServerMessageFields::default(), OfferTrigger::Push);
-            if fields.custom_capabilities.is_none() && fields.custom_message.is_none() {
-                return;
-            }
-            effects.send.push((channel, fields.encode(self.uid)));
-        }
-    }
-}
-
-impl ProcessedMessage {
-    /// Returns whether the agent of the session sent this message for the first time. Only then may the caller act on
-    /// a custom message in it (RTY-03).
-    #[must_use]
-    pub fn is_new(&self) -> bool {
-        match &self.kind {
-            SenderKind::Agent(message) => !message.is_repeated,
-            SenderKind::Disconnecting(_) => true,
-            SenderKind::Other(_) => false,
-        }
+    /// Removes the waiting messages whose capability the server or the agent has withdrawn.
+    pub(super) fn cancel_unsupported_custom_messages(&mut self) {
+        let Some(queue) = self.queue.as_deref_mut() else { return };
+        let Some((names, _)) = &queue.custom_capabilities else { return };
+        let is_supported = |name: &String| names.contains(name) && self.record.custom_capabilities.contains(name);
+        queue.waiting.retain(|it| !matches!(it, OneTimeMessage::Custom(it) if !is_supported(&it.capability)));
     }
 }

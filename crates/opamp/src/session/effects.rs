@@ -4,7 +4,6 @@ use super::reply::Outbound;
 use crate::{
     InstanceUid,
     channel::{Channel, ConnectionId},
-    offers::PerKind,
     reports::EffectiveConfigText,
     violation::Violation,
 };
@@ -74,52 +73,4 @@ pub enum Changed {
     NewAgent,
     /// The agent became unhealthy, or a configuration or connection settings failed.
     Failure,
-}
-
-/// A processed message that still needs a reply from [`super::Session::answer`].
-#[derive(Debug)]
-#[must_use]
-pub struct ProcessedMessage {
-    pub(super) from: Channel,
-    pub(super) kind: SenderKind,
-    /// Whether the attributes have changed, so that the agent may need another offer.
-    pub has_new_attributes: bool,
-    pub(super) effects: Effects,
-}
-
-/// The sender of a message, which determines what the reply may contain.
-#[derive(Debug)]
-pub(super) enum SenderKind {
-    /// The agent of the session. The reply may contain everything.
-    Agent(AgentMessage),
-    /// The agent of the session, which disconnects. The reply is this acknowledgement.
-    Disconnecting(Outbound),
-    /// Another agent, a duplicate candidate, or a late message of the agent. The reply is this acknowledgement, with a
-    /// new instance UID for another agent (AMB-14, AMB-23).
-    Other(Outbound),
-}
-
-/// The properties of a message from the agent that affect the reply.
-#[derive(Debug)]
-pub(super) struct AgentMessage {
-    pub(super) has_status: PerKind<bool>,
-    /// Whether the message is a retransmission.
-    pub(super) is_repeated: bool,
-    /// Whether the message contains a certificate request, or why the request is invalid.
-    pub(super) has_request: Result<bool, Violation>,
-}
-
-impl ProcessedMessage {
-    /// Returns whether the reply depends on the offer. Only then must the caller decide about a certificate
-    /// request in the message.
-    #[must_use]
-    pub fn takes_offer(&self) -> bool {
-        matches!(self.kind, SenderKind::Agent(_))
-    }
-
-    /// Returns whether the agent of the session sent the message, and not another sender with the same instance UID.
-    #[must_use]
-    pub fn is_from_agent(&self) -> bool {
-        !matches!(self.kind, SenderKind::Other(_))
-    }
 }

@@ -9,7 +9,7 @@
 //! * the **duplicate candidates**: other senders with the same instance UID. A candidate is pending until the session
 //!   knows whether the older connection is alive. A candidate that is another agent gets a new instance UID.
 //! * the **offers** of this session, so that the server repeats them neither too often nor too rarely.
-//! * the queues of **one-time messages** and **custom messages**.
+//! * the queue of **one-time messages**.
 //!
 //! [`Session::receive`] processes a message, and [`Session::answer`] creates the reply. Between the two calls, the
 //! caller looks up the offer, which may depend on the message. [`Session::push`], [`Session::expire`],
@@ -26,7 +26,7 @@
 mod answer;
 mod collectors;
 mod commands;
-mod custom;
+pub mod custom;
 mod duplicate_uid;
 mod effects;
 mod heartbeat;
@@ -45,7 +45,6 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 
 use self::{
-    custom::CustomOutbox,
     duplicate_uid::DuplicateCandidates,
     one_time::OneTimeQueue,
     reply::LastReply,
@@ -63,10 +62,10 @@ use crate::{
 };
 
 pub use self::{
-    custom::CustomMessageError,
-    effects::{Changed, Effects, ProcessedMessage, ReidentificationReason, Reidentified},
+    effects::{Changed, Effects, ReidentificationReason, Reidentified},
     one_time::{CertificateAnswer, OneTimeMessage},
     presence::{Presence, SILENCE_LIMIT, SessionEnd},
+    receive::ProcessedMessage,
     reply::{MessageRefusal, Outbound, assign_new_uid, refuse},
 };
 pub use crate::channel::{Channel, ConnectionId};
@@ -84,7 +83,6 @@ pub struct Session {
     /// `None` for the kinds that the agent never got, to save memory.
     offers: PerKind<Option<Box<OfferHistory>>>,
     queue: Option<Box<OneTimeQueue>>,
-    custom: Option<Box<CustomOutbox>>,
     presence: Option<Presence>,
     duplicate_candidates: DuplicateCandidates,
     /// The capabilities that the server has sent on this connection: those with or without support for certificate
@@ -95,8 +93,6 @@ pub struct Session {
     is_known: bool,
     /// In milliseconds, to save memory.
     silence_limit: u32,
-    /// A restart command waits until the server has nothing else to send.
-    is_restart_due: bool,
     /// The known heartbeat interval of the agent. Zero: heartbeats are disabled. `None`: unknown.
     heartbeat_interval: Option<Duration>,
 }
@@ -130,14 +126,12 @@ impl Session {
             components_request: None,
             offers: PerKind::default(),
             queue: None,
-            custom: None,
             presence: None,
             duplicate_candidates: DuplicateCandidates::default(),
             announced_requests: None,
             last_reply: LastReply::default(),
             is_known: remembered.is_some(),
             silence_limit: 0,
-            is_restart_due: false,
             heartbeat_interval: None,
         };
         if let Some(remembered) = remembered {

@@ -5,10 +5,10 @@ use std::time::Instant;
 use super::{
     Session,
     duplicate_uid::{CandidateStatus, PING_TIMEOUT, Sender},
-    effects::{AgentMessage, Changed, Effects, ProcessedMessage, ReidentificationReason, Reidentified, SenderKind},
+    effects::{Changed, Effects, ReidentificationReason, Reidentified},
     one_time::OneTimeMessage,
     presence::{Presence, SessionEnd},
-    reply::{LastReply, ServerMessageFields, server_capabilities},
+    reply::{LastReply, Outbound, ServerMessageFields, server_capabilities},
     sequence::{MessageKey, SequenceOrder},
 };
 use crate::{
@@ -18,10 +18,61 @@ use crate::{
     messages::{AgentToServer, AgentToServerFlags},
     offers::{CertificateRequests, OfferKind, PerKind},
     time::Now,
+    violation::Violation,
 };
 
 /// How many messages may be lost, or go to other replicas, between two messages that arrive here.
 const MAX_LOST_MESSAGES: u64 = 16;
+
+/// A processed message that still needs a reply from [`Session::answer`].
+#[derive(Debug)]
+#[must_use]
+pub struct ProcessedMessage {
+    pub(super) from: Channel,
+    pub(super) kind: SenderKind,
+    /// Whether the attributes have changed, so that the agent may need another offer.
+    pub has_new_attributes: bool,
+    /// The one-time message from the agent of the session. `None` in a retransmission (RTY-03).
+    pub one_time: Option<OneTimeMessage>,
+    pub(super) effects: Effects,
+}
+
+/// The sender of a message, which determines what the reply may contain.
+#[derive(Debug)]
+pub(super) enum SenderKind {
+    /// The agent of the session. The reply may contain everything.
+    Agent(AgentMessage),
+    /// The agent of the session, which disconnects. The reply is this acknowledgement.
+    Disconnecting(Outbound),
+    /// Another agent, a duplicate candidate, or a late message of the agent. The reply is this acknowledgement, with a
+    /// new instance UID for another agent (AMB-14, AMB-23).
+    Other(Outbound),
+}
+
+/// The properties of a message from the agent that affect the reply.
+#[derive(Debug)]
+pub(super) struct AgentMessage {
+    pub(super) has_status: PerKind<bool>,
+    /// Whether the message is a retransmission.
+    pub(super) is_repeated: bool,
+    /// Whether the message contains a certificate request, or why the request is invalid.
+    pub(super) has_request: Result<bool, Violation>,
+}
+
+impl ProcessedMessage {
+    /// Returns whether the reply depends on the offer. Only then must the caller decide about a certificate
+    /// request in the message.
+    #[must_use]
+    pub fn takes_offer(&self) -> bool {
+        matches!(self.kind, SenderKind::Agent(_))
+    }
+
+    /// Returns whether the agent of the session sent the message, and not another sender with the same instance UID.
+    #[must_use]
+    pub fn is_from_agent(&self) -> bool {
+        !matches!(self.kind, SenderKind::Other(_))
+    }
+}
 
 impl Session {
     /// Processes one message. It does not create the reply, because the offer may depend on the message.
@@ -36,7 +87,7 @@ impl Session {
             None if self.is_late(sender, message, now) => self.acknowledgement(),
             None => return self.process(inbound, sender, now),
         };
-        ProcessedMessage { from, kind: SenderKind::Other(reply), has_new_attributes: false, effects }
+        ProcessedMessage { from, kind: SenderKind::Other(reply), has_new_attributes: false, one_time: None, effects }
     }
 
     /// Returns the reply to a sender that needs a new instance UID, or that may be another agent. The session ignores
@@ -152,6 +203,7 @@ impl Session {
         let has_status = PerKind::from_fn(|kind| (kind.rules().status)(&mut inbound.message).is_some());
         let has_request = inbound.certificate_request().map(|request| request.is_some());
         let disconnects = inbound.message.agent_disconnect.is_some();
+        let one_time = OneTimeMessage::take_from(&mut inbound.message).filter(|_| !is_repeated || disconnects);
         let mut has_new_attributes = false;
         if let Some(order) = order.filter(|_| !is_repeated) {
             self.confirm_offers(order, from, &mut effects);
@@ -168,7 +220,7 @@ impl Session {
         } else {
             SenderKind::Agent(AgentMessage { has_status, is_repeated, has_request })
         };
-        ProcessedMessage { from, kind, has_new_attributes, effects }
+        ProcessedMessage { from, kind, has_new_attributes, one_time, effects }
     }
 
     /// Records that the previous reply has arrived. Over HTTP, a restarted counter begins a new session (AMB-24).
@@ -204,12 +256,13 @@ impl Session {
     pub(super) fn mark_disconnected(&mut self, how: SessionEnd, now: Now, effects: &mut Effects) {
         let Some(presence) = self.presence.as_mut().filter(|presence| presence.end.is_none()) else { return };
         presence.end = Some((now.wall, how));
-        self.custom = None;
+        let remote = presence.remote;
+        self.cancel_for_connection();
         effects.mark(Changed::Connection);
         if how != SessionEnd::Reidentified {
             self.duplicate_candidates.forget_polling();
         }
-        let Some(successor) = self.duplicate_candidates.take_successor(presence.remote) else {
+        let Some(successor) = self.duplicate_candidates.take_successor(remote) else {
             return;
         };
         self.begin_channel(successor, now, effects);

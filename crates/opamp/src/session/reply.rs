@@ -8,8 +8,8 @@ use prost::Message;
 use crate::{
     InstanceUid,
     messages::{
-        AgentIdentification, CustomCapabilities, CustomMessage, RetryInfo, ServerCapabilities, ServerErrorResponse,
-        ServerErrorResponseType, ServerToAgent, ServerToAgentCommand, server_error_response::Details,
+        AgentIdentification, RetryInfo, ServerCapabilities, ServerErrorResponse, ServerErrorResponseType,
+        ServerToAgent, server_error_response::Details,
     },
     offers::{CertificateRequests, OfferKind, PerKind},
     violation::Violation,
@@ -114,17 +114,6 @@ pub fn assign_new_uid(uid: InstanceUid, to: InstanceUid) -> Outbound {
     ServerMessageFields { capabilities, new_uid: Some(to), ..ServerMessageFields::default() }.encode(uid)
 }
 
-/// Creates a restart command. Agents ignore all other content of such a message (CMD-01, CMD-02).
-pub(super) fn restart_command(uid: InstanceUid, capabilities: u64) -> Outbound {
-    let message = ServerToAgent {
-        instance_uid: Bytes::copy_from_slice(uid.as_bytes()),
-        capabilities,
-        command: Some(ServerToAgentCommand::default()),
-        ..ServerToAgent::default()
-    };
-    Outbound { head: message.encode_to_vec().into(), tail: None }
-}
-
 /// What the last reply contained. A retransmission of the message gets the same again (AMB-03, RTY-02).
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LastReply {
@@ -134,7 +123,7 @@ pub(super) struct LastReply {
     pub(super) has_offer: PerKind<bool>,
     /// It answered a retransmission, so it may lack an offer that is due in the next reply.
     pub(super) is_repeated: bool,
-    /// It was an error or a one-time message, which excludes all other content.
+    /// It was an error or an urgent one-time message, which excludes all other content.
     pub(super) is_exclusive: bool,
 }
 
@@ -145,43 +134,42 @@ pub(super) struct ServerMessageFields {
     pub(super) flags: u64,
     pub(super) capabilities: u64,
     pub(super) new_uid: Option<InstanceUid>,
-    pub(super) custom_capabilities: Option<CustomCapabilities>,
-    pub(super) custom_message: Option<CustomMessage>,
+    /// Fields from the queue of one-time messages.
+    pub(super) one_time: Option<Box<ServerToAgent>>,
 }
 
 impl ServerMessageFields {
     pub(super) fn encode(self, uid: InstanceUid) -> Outbound {
-        let Self { offers, flags, capabilities, new_uid, custom_capabilities, custom_message } = self;
+        let Self { offers, flags, capabilities, new_uid, one_time } = self;
         let message = ServerToAgent {
             instance_uid: Bytes::copy_from_slice(uid.as_bytes()),
             flags,
             capabilities,
-            custom_capabilities,
-            custom_message,
             agent_identification: new_uid
                 .map(|uid| AgentIdentification { new_instance_uid: Bytes::copy_from_slice(uid.as_bytes()) }),
             ..ServerToAgent::default()
         };
         let mut head = message.encode_to_vec();
+        head.extend(one_time.as_ref().map(Message::encode_to_vec).unwrap_or_default());
         let mut offers = offers.0.into_iter().flatten();
         let tail = offers.next();
         offers.for_each(|offer| head.extend_from_slice(&offer));
-        let head = match message.custom_message {
-            Some(custom) => Bytes::from_owner(EncodedCustomMessage { head, _data: custom.data }),
+        let head = match one_time {
+            Some(fields) => Bytes::from_owner(EncodedOneTimeMessage { head, _fields: fields }),
             None => head.into(),
         };
         Outbound { head, tail }
     }
 }
 
-/// Keeps the data of a custom message until the message is sent. The caller's limit for such data then also covers the
+/// Keeps the data of a one-time message until it is sent. The caller's limit for such data then also covers the
 /// messages that wait for a slow reader.
-struct EncodedCustomMessage {
+struct EncodedOneTimeMessage {
     head: Vec<u8>,
-    _data: Bytes,
+    _fields: Box<ServerToAgent>,
 }
 
-impl AsRef<[u8]> for EncodedCustomMessage {
+impl AsRef<[u8]> for EncodedOneTimeMessage {
     fn as_ref(&self) -> &[u8] {
         &self.head
     }
@@ -190,6 +178,7 @@ impl AsRef<[u8]> for EncodedCustomMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::messages::CustomMessage;
 
     const UID: [u8; 16] = [7; 16];
 
@@ -248,7 +237,8 @@ mod tests {
     fn data_of_a_custom_message_is_released_only_with_the_encoded_message() {
         let data = Bytes::from(vec![1; 100]);
         let custom_message = Some(CustomMessage { data: data.clone(), ..CustomMessage::default() });
-        let outbound = ServerMessageFields { custom_message, ..ServerMessageFields::default() }.encode(uid());
+        let one_time = Some(Box::new(ServerToAgent { custom_message, ..ServerToAgent::default() }));
+        let outbound = ServerMessageFields { one_time, ..ServerMessageFields::default() }.encode(uid());
         assert!(!data.is_unique());
         drop(outbound);
         assert!(data.is_unique());

@@ -8,7 +8,7 @@ const RESTARTABLE: u64 = 0x403;
 fn told_to_restart(channel: Channel, capabilities: u64) -> SessionHarness {
     let mut harness = SessionHarness::new();
     harness.receive(channel, full(0).capable(capabilities));
-    harness.session.restart();
+    harness.session.enqueue(OneTimeMessage::Restart);
     harness
 }
 

@@ -1,7 +1,7 @@
 //! Custom capabilities and custom messages for the agent.
 
 use super::*;
-use crate::messages::CustomMessage;
+use crate::{messages::CustomMessage, session::custom::CustomMessageError};
 
 fn support(harness: &mut SessionHarness, names: &[&str]) {
     let names: Vec<String> = names.iter().map(|name| (*name).into()).collect();

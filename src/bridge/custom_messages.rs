@@ -1,0 +1,28 @@
+//! Custom capabilities and messages. Only admitted members of a fleet get them.
+
+use opamp::{InstanceUid, messages::CustomMessage, session::custom::CustomMessageError};
+
+use super::{Bridge, agent_state::AgentState};
+
+impl AgentState {
+    /// Passes the custom capabilities of the fleet to the session. Returns whether they have changed.
+    pub fn refresh_custom_capabilities(&mut self) -> bool {
+        let fleet = self.admitting_fleet().cloned();
+        let names = fleet.iter().flat_map(|fleet| &fleet.custom_capabilities).map(|declared| &declared.capability);
+        self.session.set_custom_capabilities(names)
+    }
+}
+
+impl Bridge {
+    /// Queues a message from a sender that has access to `namespace`. The sender learns nothing about other agents.
+    pub fn send_custom_message(
+        &self,
+        namespace: &str,
+        uid: InstanceUid,
+        message: CustomMessage,
+    ) -> Result<(), CustomMessageError> {
+        let mut result = None;
+        self.update(uid, |update| result = update.session_in(namespace).map(|it| it.send_custom_message(message)));
+        result.unwrap_or(Err(CustomMessageError::AgentOffline))
+    }
+}
