@@ -23,7 +23,7 @@ pub fn packages_installed(set: &PackageSet, record: &AgentRecord, attempt: Optio
     let (status, hash) = (&record.offers[OfferKind::Packages], set.offer.hash.as_bytes());
     let answer = status.report.as_deref().filter(|report| report.hash == hash);
     let missing = set.hashes.iter().filter_map(|(name, hash)| {
-        let report = record.packages.iter().flat_map(|all| &all.0).find(|report| report.name == *name);
+        let report = record.details.packages.iter().flat_map(|all| &all.0).find(|report| report.name == *name);
         let current = report.filter(|report| report.offered_hash == Some(*hash));
         let is_installed = report.is_some_and(|report| report.installed_hash == Some(*hash))
             && current.is_none_or(|report| answer.is_none() || report.state != PackageStatusEnum::Installing);
@@ -31,7 +31,7 @@ pub fn packages_installed(set: &PackageSet, record: &AgentRecord, attempt: Optio
     });
     // Work in progress comes first, because the agent may still retry a package that failed with an earlier URL.
     let rank = |reason| (reason == AgentReason::InstallPending, reason == AgentReason::InstallFailed);
-    let has_surplus = record.packages.as_ref().is_some_and(|reports| {
+    let has_surplus = record.details.packages.as_ref().is_some_and(|reports| {
         reports
             .0
             .iter()
@@ -82,7 +82,7 @@ fn reason(state: PackageStatusEnum) -> AgentReason {
 
 /// Returns `status.packages`, or `None` if the agent has not reported its packages to this process.
 pub(super) fn reported_packages(record: &AgentRecord, error_limit: usize) -> Option<Vec<ReportedPackage>> {
-    let packages = record.packages.as_ref()?.0.iter().map(|report| ReportedPackage {
+    let packages = record.details.packages.as_ref()?.0.iter().map(|report| ReportedPackage {
         name: report.name.clone(),
         offered_version: report.offered_version.clone(),
         installed_version: report.installed_version.clone(),

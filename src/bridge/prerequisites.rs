@@ -89,7 +89,9 @@ impl AssignedAgent<'_> {
             Ok(Some(set)) if !record.capabilities.has(Capability::ReportsPackageStatuses) => {
                 (Some(set.offer), (AgentReason::PackagesUnsupported, "the agent does not report the result".into()))
             }
-            Ok(Some(_)) if record.packages.is_none() && self.revision_in_status() == Some(&self.short_hash()) => {
+            Ok(Some(_))
+                if record.details.packages.is_none() && self.revision_in_status() == Some(&self.short_hash()) =>
+            {
                 return (None, PackagesView::Undetermined);
             }
             Ok(Some(set)) => {
@@ -106,7 +108,11 @@ impl AssignedAgent<'_> {
     fn may_offer(&self, set: &PackageSet) -> bool {
         let record = self.session.record();
         let state = record.offers[OfferKind::Packages].report.as_ref().map(|report| report.state);
-        record.packages.as_ref().is_some_and(|reports| state != Some(OfferState::Failed) || !set.is_installed(reports))
+        record
+            .details
+            .packages
+            .as_ref()
+            .is_some_and(|reports| state != Some(OfferState::Failed) || !set.is_installed(reports))
     }
 
     /// Returns whether the agent comes from a newer revision. Once the status shows the older revision, the reason

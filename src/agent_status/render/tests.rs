@@ -71,7 +71,6 @@ fn fully_reported() -> AgentView {
             OfferStatus { report: Some(Box::new(report(OfferState::Failed))), failed: Some(Box::new(failed)) },
         ),
         effective_config: Some(EffectiveConfigSummary { hash: [7; 32], size: 5_120, roles: None }.into()),
-        packages: None,
         available_components: Some(ComponentsSummary { hash: vec![9; 32], count: Some(87), names: None }.into()),
         custom_capabilities: (0..40).map(|number| format!("io.example.capability-{number}")).collect(),
         ..view.record

@@ -28,8 +28,8 @@ const MAX_OFFERS: u32 = 6;
 
 /// What distinguishes one kind of offer from the others.
 pub(crate) struct OfferRules {
-    /// The capability with which the server announces this kind.
-    pub(crate) announced_with: ServerCapabilities,
+    /// The capabilities with which the server announces this kind.
+    pub(crate) announced_with: &'static [ServerCapabilities],
     /// The agent needs one of these capabilities to get an offer.
     pub(crate) accepted_with: &'static [Capability],
     /// The capability of agents that report the status of an offer.

@@ -17,6 +17,7 @@ use std::{
 };
 
 use self::history::OfferRules;
+use crate::{capabilities::CapabilitySet, messages::AgentToServer};
 
 pub use self::{
     encoded::{EncodedOffer, OfferHash},
@@ -38,6 +39,12 @@ impl OfferKind {
     /// All kinds, in the order of their declaration. A message shares the bytes of its first offer and copies the others.
     pub const ALL: [Self; 3] = [Self::RemoteConfig, Self::ConnectionSettings, Self::Packages];
 
+    /// Returns whether an agent with these capabilities accepts this kind.
+    #[must_use]
+    pub fn is_accepted_with(self, capabilities: CapabilitySet) -> bool {
+        self.rules().accepted_with.iter().any(|capability| capabilities.has(*capability))
+    }
+
     pub(crate) fn rules(self) -> &'static OfferRules {
         match self {
             Self::RemoteConfig => &remote_config::RULES,
@@ -45,6 +52,30 @@ impl OfferKind {
             Self::Packages => &packages::RULES,
         }
     }
+}
+
+/// What an agent reports about the parts of an offer, for the kinds that have more than an [`OfferStatus`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct OfferDetails {
+    /// The status of each package. `None` until the server knows them.
+    pub packages: Option<Box<packages::PackageReports>>,
+}
+
+impl OfferDetails {
+    /// Stores the details in a message. Returns whether the agent has reported a change.
+    pub(crate) fn update(&mut self, message: &AgentToServer, capabilities: CapabilitySet) -> bool {
+        packages::update(&mut self.packages, message, capabilities)
+    }
+}
+
+/// Calls `visit` with each error that a message reports about an offer or its parts.
+pub(crate) fn for_each_error(message: &mut AgentToServer, mut visit: impl FnMut(&mut String)) {
+    for kind in OfferKind::ALL {
+        if let Some((_, _, error)) = (kind.rules().status)(message) {
+            visit(error);
+        }
+    }
+    packages::errors(message).for_each(visit);
 }
 
 /// One value for each kind of offer.

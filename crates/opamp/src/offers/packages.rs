@@ -11,6 +11,7 @@ use super::{
     status::WireStatus,
 };
 use crate::{
+    capabilities::CapabilitySet,
     messages::{
         AgentCapabilities as Capability, AgentToServer, DownloadableFile, PackageAvailable, PackageStatus,
         PackageStatusEnum, PackageStatuses, PackagesAvailable, RemoteConfigStatuses, ServerCapabilities, ServerToAgent,
@@ -24,7 +25,7 @@ pub const MAX_PACKAGES: usize = 16;
 const NAME_LIMIT: usize = 253;
 
 pub(super) const RULES: OfferRules = OfferRules {
-    announced_with: ServerCapabilities::OffersPackages,
+    announced_with: &[ServerCapabilities::OffersPackages, ServerCapabilities::AcceptsPackagesStatus],
     accepted_with: &[Capability::AcceptsPackages],
     reported_with: Capability::ReportsPackageStatuses,
     delivery: OfferDelivery::EachSession,
@@ -49,6 +50,24 @@ fn status_of_all(message: &mut AgentToServer) -> Option<WireStatus<'_>> {
         RemoteConfigStatuses::Applied
     };
     Some((&all.server_provided_all_packages_hash, state.into(), &mut all.error_message))
+}
+
+/// Returns the error of each package in a message.
+pub(super) fn errors(message: &mut AgentToServer) -> impl Iterator<Item = &mut String> {
+    message.package_statuses.iter_mut().flat_map(|all| all.packages.values_mut()).map(|it| &mut it.error_message)
+}
+
+/// Stores the packages in a message. Returns whether the agent has reported a change.
+pub(super) fn update(known: &mut Option<Box<PackageReports>>, message: &AgentToServer, agent: CapabilitySet) -> bool {
+    if !agent.has(Capability::ReportsPackageStatuses) {
+        *known = None;
+    } else if let Some(statuses) = &message.package_statuses {
+        return known.replace(PackageReports::new(statuses).into()) != *known;
+    } else if message.agent_description.is_some() {
+        // An agent without packages may omit the status even from a full report.
+        known.get_or_insert_default();
+    }
+    false
 }
 
 /// Returns the state of a package. A state that this version does not know is neither a success nor a failure.
@@ -123,7 +142,7 @@ pub struct PackageReport {
 
 impl PackageReports {
     /// Truncates a report. Offered packages come first, so that local packages cannot displace them.
-    pub(crate) fn new(statuses: &PackageStatuses) -> Self {
+    fn new(statuses: &PackageStatuses) -> Self {
         let mut packages: Vec<_> = statuses.packages.iter().collect();
         packages.sort_by_key(|(_, status)| status.server_offered_hash.is_empty());
         Self(packages.iter().take(MAX_PACKAGES).map(|(name, status)| PackageReport::new(name, status)).collect())

@@ -4,7 +4,7 @@ use super::history::{OfferDelivery, OfferRules};
 use crate::messages::{AgentCapabilities as Capability, ServerCapabilities};
 
 pub(super) const RULES: OfferRules = OfferRules {
-    announced_with: ServerCapabilities::OffersRemoteConfig,
+    announced_with: &[ServerCapabilities::OffersRemoteConfig, ServerCapabilities::AcceptsEffectiveConfig],
     accepted_with: &[Capability::AcceptsRemoteConfig],
     reported_with: Capability::ReportsRemoteConfig,
     delivery: OfferDelivery::EachSession,

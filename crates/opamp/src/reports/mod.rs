@@ -19,7 +19,7 @@ pub use health::{Health, UnhealthyComponent, health};
 use crate::{
     capabilities::CapabilitySet,
     messages::{AgentToServer, AnyValue, any_value::Value},
-    offers::{OfferKind, OfferStatus, PerKind, packages::PackageReports},
+    offers::{OfferDetails, OfferStatus, PerKind, for_each_error},
 };
 
 /// The latest known state of an agent. A newer report replaces a part completely (CMP-03).
@@ -33,8 +33,8 @@ pub struct AgentRecord {
     pub health: Option<Box<Health>>,
     /// The status of each kind of offer.
     pub offers: PerKind<OfferStatus>,
-    /// The status of each package. `None` until the server knows them.
-    pub packages: Option<Box<PackageReports>>,
+    /// The status of the parts of offers.
+    pub details: OfferDetails,
     /// Hash and size of the effective configuration.
     pub effective_config: Option<Box<EffectiveConfigSummary>>,
     /// The components that the agent can run.
@@ -48,14 +48,7 @@ pub struct AgentRecord {
 /// Calls `visit` with each status text and error in a message. Agents quote their configuration in these texts, so a
 /// server may have to remove secrets from them.
 pub fn for_each_text(message: &mut AgentToServer, mut visit: impl FnMut(&mut String)) {
-    for kind in OfferKind::ALL {
-        if let Some((_, _, error)) = (kind.rules().status)(message) {
-            visit(error);
-        }
-    }
-    for package in message.package_statuses.iter_mut().flat_map(|all| all.packages.values_mut()) {
-        visit(&mut package.error_message);
-    }
+    for_each_error(message, &mut visit);
     let mut components: Vec<_> = message.health.iter_mut().collect();
     while let Some(component) = components.pop() {
         visit(&mut component.status);

@@ -17,15 +17,10 @@ use crate::{
 
 /// Returns the server capabilities for one agent (S2A-06, S2A-08, S2A-09, CSR-12).
 pub(super) fn server_capabilities(requests: CertificateRequests) -> u64 {
-    let reports = [
-        ServerCapabilities::AcceptsStatus,
-        ServerCapabilities::AcceptsEffectiveConfig,
-        ServerCapabilities::AcceptsPackagesStatus,
-    ];
-    let offers = OfferKind::ALL.map(|kind| kind.rules().announced_with);
+    let offers = OfferKind::ALL.into_iter().flat_map(|kind| kind.rules().announced_with).copied();
     let is_served = requests == CertificateRequests::Served;
     let requests = is_served.then_some(ServerCapabilities::AcceptsConnectionSettingsRequest);
-    reports.into_iter().chain(offers).chain(requests).fold(0, |all, capability| all | capability as u64)
+    offers.chain(requests).fold(ServerCapabilities::AcceptsStatus as u64, |all, capability| all | capability as u64)
 }
 
 /// An encoded `ServerToAgent`. One part is for this agent, the other is shared by all agents that get the same. It does

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     capabilities::CapabilitySet,
     messages::{AgentCapabilities as Capability, AgentToServer, AvailableComponents, ComponentHealth},
-    offers::{OfferKind, history::OfferDelivery, packages::PackageReports, status::HASH_LIMIT},
+    offers::{OfferKind, history::OfferDelivery, status::HASH_LIMIT},
     reports::{self, ComponentsSummary, EffectiveConfigText},
     text::shorten,
     time::Now,
@@ -39,7 +39,6 @@ impl Session {
         }
         self.apply_offer_statuses(&mut message, now, effects);
         self.update_full_state_request(&mut message, order, now);
-        self.apply_packages(&message, effects);
         self.apply_components(message.available_components.as_ref(), effects);
         let attributes = message.agent_description.as_ref().map(reports::attributes);
         let has_new_attributes =
@@ -67,6 +66,9 @@ impl Session {
     }
 
     fn apply_offer_statuses(&mut self, message: &mut AgentToServer, now: Now, effects: &mut Effects) {
+        if self.record.details.update(message, self.record.capabilities) {
+            effects.mark(Changed::Configuration);
+        }
         for kind in OfferKind::ALL {
             let Some(reported) = (kind.rules().status)(message) else { continue };
             let status = &mut self.record.offers[kind];
@@ -99,17 +101,6 @@ impl Session {
             },
             SequenceOrder::First if !is_complete || lacks_status => self.full_state_request.open(),
             SequenceOrder::First | SequenceOrder::Next | SequenceOrder::Retransmission => {}
-        }
-    }
-
-    fn apply_packages(&mut self, message: &AgentToServer, effects: &mut Effects) {
-        if !self.record.capabilities.has(Capability::ReportsPackageStatuses) {
-            self.record.packages = None;
-        } else if let Some(statuses) = &message.package_statuses {
-            set(&mut self.record.packages, Some(PackageReports::new(statuses).into()), Changed::Configuration, effects);
-        } else if message.agent_description.is_some() {
-            // An agent without packages may omit the status even from a full report.
-            self.record.packages.get_or_insert_default();
         }
     }
 

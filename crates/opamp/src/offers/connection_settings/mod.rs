@@ -29,7 +29,7 @@ use crate::{
 };
 
 pub(super) const RULES: OfferRules = OfferRules {
-    announced_with: ServerCapabilities::OffersConnectionSettings,
+    announced_with: &[ServerCapabilities::OffersConnectionSettings],
     accepted_with: &[
         Capability::AcceptsOpAmpConnectionSettings,
         Capability::ReportsOwnMetrics,
