@@ -21,7 +21,7 @@ pub mod labels;
 pub mod merge_patch;
 pub mod metrics;
 pub mod object_limit;
-pub mod packages;
+pub(crate) mod offers;
 pub mod queue;
 mod reconcile;
 pub mod render;

@@ -28,7 +28,10 @@ use crate::{
     effective_configs,
     fleets::{FleetCache, Policy},
     kubernetes::{ApiRequests, ObjectKey, Scope, WatchClient, events::Publisher},
-    revisions::{compile::CompilationResult, packages::PackageFault, validation::credentials::CredentialFaults},
+    revisions::{
+        compile::CompilationResult,
+        validation::{credentials::CredentialFaults, packages::PackageFault},
+    },
 };
 
 /// What the controllers need from the rest of the process.

@@ -10,13 +10,13 @@ use kube::core::ObjectMeta;
 
 use super::{
     connection_settings::{CredentialUse, RevisionConnectionSettings, SourceReference, to_revision_settings},
-    packages::{compile_packages, package_references},
     references::ResolvedReferences,
     revision::{MAX_ENTRIES, Revision, RevisionEntry, RevisionPackage, SecretContent},
     revision_secret::PackedRevision,
     validation::{
         collector_config::{Warning, find_undefined},
         duplicate_files::find_clashes,
+        packages::{compile_packages, package_references},
         remote_config::{inspect, references},
     },
 };

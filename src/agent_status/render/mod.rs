@@ -4,7 +4,6 @@
 //! lists end with the number of omitted entries, and conditions that are True have short messages. Attributes are
 //! stored completely, up to the limits that apply on receipt, because they select the fleet after a restart.
 
-mod connection_status;
 mod revision;
 
 use std::collections::BTreeMap;
@@ -18,13 +17,15 @@ use opamp::{
     text::shorten,
 };
 
-use self::connection_status::{certificate, connection_settings};
 use super::{
     agent_view::{AgentView, EffectiveConfigTextView, EffectiveConfigView, FleetOfferView, LivenessView},
     component_names::names_key,
     conditions::desired_conditions,
     from_status,
-    packages::reported_packages,
+    offers::{
+        connection_settings::{certificate, connection_settings},
+        packages::reported_packages,
+    },
 };
 use crate::{
     agent_status::encoding,
@@ -172,7 +173,7 @@ fn remote_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus)
 
 /// Returns the failed configuration or connection settings. They stay in the status until the agent applies exactly
 /// these, even across sessions.
-fn failed_offer(
+pub(super) fn failed_offer(
     failed: Option<&FailedOffer>,
     report: Option<&OfferReport>,
     previous: Option<FailedConfigStatus>,

@@ -3,5 +3,6 @@
 pub mod collector_config;
 pub mod credentials;
 pub mod duplicate_files;
+pub mod packages;
 pub mod remote_config;
 mod selector_overlap;

@@ -17,7 +17,7 @@ use crate::{
         agent_summary::AgentSummary,
         agent_view::{PackagesView, PrerequisitesView},
         conditions::offer_result,
-        packages::packages_installed,
+        offers::packages::packages_installed,
     },
     api::{condition::ConditionStatus, reasons::AgentReason},
     fleets::{

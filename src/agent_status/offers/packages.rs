@@ -81,7 +81,7 @@ fn reason(state: PackageStatusEnum) -> AgentReason {
 }
 
 /// Returns `status.packages`, or `None` if the agent has not reported its packages to this process.
-pub(super) fn reported_packages(record: &AgentRecord, error_limit: usize) -> Option<Vec<ReportedPackage>> {
+pub fn reported_packages(record: &AgentRecord, error_limit: usize) -> Option<Vec<ReportedPackage>> {
     let packages = record.details.packages.as_ref()?.0.iter().map(|report| ReportedPackage {
         name: report.name.clone(),
         offered_version: report.offered_version.clone(),

@@ -10,15 +10,15 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use kube::ResourceExt as _;
 
-use super::{
+use crate::api::{
+    agent_package::{AgentPackage, AgentPackageSpec, AgentPackageType, PackageArtifact, PackageReference},
+    reasons::{FleetReason, PackageReason},
+};
+use crate::revisions::{
     connection_settings::{CredentialUse, RevisionHeader, SourceReference, headers},
     references::{ResolvedReferences, lookup},
     revision::{RevisionArtifact, RevisionPackage},
     validation::credentials::validate_use,
-};
-use crate::api::{
-    agent_package::{AgentPackage, AgentPackageSpec, AgentPackageType, PackageArtifact, PackageReference},
-    reasons::{FleetReason, PackageReason},
 };
 
 /// Why a package is invalid, as the reason and message of a condition.
@@ -96,14 +96,14 @@ fn signature_reference(artifact: &PackageArtifact) -> Option<SourceReference> {
 }
 
 /// Returns the references of all headers and signatures.
-pub(super) fn package_references(spec: &AgentPackageSpec) -> BTreeSet<SourceReference> {
+pub(crate) fn package_references(spec: &AgentPackageSpec) -> BTreeSet<SourceReference> {
     let headers = spec.artifacts.iter().flat_map(|artifact| &artifact.headers);
     let values = headers.filter_map(|it| SourceReference::of(None, Some(&it.value_from.as_ref()?.secret_key_ref)));
     values.chain(spec.artifacts.iter().filter_map(signature_reference)).collect()
 }
 
 /// Returns all packages of a fleet, or the first fault.
-pub(super) fn compile_packages(
+pub(crate) fn compile_packages(
     named: &[PackageReference],
     objects: &BTreeMap<String, Arc<AgentPackage>>,
     found: &ResolvedReferences,

@@ -8,17 +8,17 @@ use opamp::{
     text::{ERROR_LIMIT, shorten},
 };
 
-use super::failed_offer;
 use crate::{
     agent_status::{
         agent_view::{AgentView, ConnectionSettingsView, IssuedCertificateView},
         encoding,
+        render::failed_offer,
     },
     api::agent::{AgentConnectionSettings, AgentStatus, CertificateStatus},
 };
 
 /// Returns the offered settings and their result.
-pub(super) fn connection_settings(
+pub fn connection_settings(
     view: &AgentView,
     record: &AgentRecord,
     previous: &AgentStatus,
@@ -63,7 +63,7 @@ fn offered(view: &AgentView, record: &AgentRecord, previous: Option<String>) -> 
 
 /// Returns the certificate that protects the agent's identity: the one in use, or the last one seen in use while it is
 /// valid. A newer certificate replaces it only when it is seen in use, so that the status never loses the one in use.
-pub(super) fn certificate(view: &AgentView, previous: &AgentStatus, now: Timestamp) -> Option<CertificateStatus> {
+pub fn certificate(view: &AgentView, previous: &AgentStatus, now: Timestamp) -> Option<CertificateStatus> {
     let previous = previous.certificate.as_ref();
     let issued = if let IssuedCertificateView::Valid(issued) = &view.issued_certificate { Some(issued) } else { None };
     let exclusive = previous.filter(|previous| previous.in_use_since.is_some() && now < previous.not_after.0);

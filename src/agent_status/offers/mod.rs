@@ -1,0 +1,4 @@
+//! Offers in the status of an Agent.
+
+pub(super) mod connection_settings;
+pub mod packages;
