@@ -5,16 +5,18 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use jiff::Timestamp;
-use opamp::{InstanceUid, offers::OfferHash, reports::AgentRecord, session::SessionEnd};
+use opamp::{
+    InstanceUid,
+    offers::{OfferHash, PerKind},
+    reports::AgentRecord,
+    session::SessionEnd,
+};
 
-use crate::{
-    agent_status::agent_summary::Acceptance,
-    api::{
-        agent::{AgentTransport, CertificateStatus, NotStored},
-        identity::Identity,
-        pod::PodReference,
-        reasons::AgentReason,
-    },
+use crate::api::{
+    agent::{AgentTransport, CertificateStatus, NotStored},
+    identity::Identity,
+    pod::PodReference,
+    reasons::AgentReason,
 };
 
 /// All that this process knows about one agent.
@@ -50,6 +52,19 @@ pub struct AgentView {
     /// The time of the last `spec.reoffer` request that was granted. The writer stores it before the offer is sent
     /// again.
     pub reoffer_granted: Option<Timestamp>,
+}
+
+/// Whether an agent is admitted.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub enum Acceptance {
+    /// The agent is admitted.
+    Admitted,
+    /// The fleet requires a user's approval, which is still missing.
+    Pending,
+    /// A user has denied the agent.
+    Denied,
+    /// A user has revoked the agent.
+    Revoked,
 }
 
 /// The fleet that selects an agent.
@@ -134,24 +149,18 @@ impl RevisionView {
     }
 }
 
-/// The state of what a configuration depends on, as reasons and messages of conditions.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct PrerequisitesView {
-    /// Why the operator withholds the configuration.
-    pub config: Option<(AgentReason, String)>,
-    /// The state of the packages.
-    pub packages: PackagesView,
-}
+/// The condition of each kind that the configuration waits for, and of the configuration while it is withheld.
+pub type PrerequisitesView = PerKind<OfferConditionView>;
 
-/// The state of the packages that a fleet offers to an agent.
+/// The condition of one kind of offer.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub enum PackagesView {
-    /// The fleet offers none.
+pub enum OfferConditionView {
+    /// There is nothing to show.
     #[default]
     Nothing,
     /// Not known to this process yet. The status keeps its previous value.
     Undetermined,
-    /// The reason and the message of `PackagesInstalled`.
+    /// The reason and the message.
     Known(AgentReason, String),
 }
 

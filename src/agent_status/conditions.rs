@@ -10,13 +10,14 @@ use opamp::{
 };
 
 use super::agent_view::{
-    AgentView, AssignmentView, FleetOfferView, FleetView, IssuedCertificateView, LivenessView, PackagesView,
+    AgentView, AssignmentView, FleetOfferView, FleetView, IssuedCertificateView, LivenessView, OfferConditionView,
     UnmatchedCause,
 };
 use crate::{
     agent_status::{
         agent_summary::Acceptance,
         encoding::{self, DENIED_MESSAGE, REVOKED_MESSAGE, approval_command},
+        offers::prerequisites,
     },
     api::{
         condition::{ConditionType, DesiredCondition, find},
@@ -35,19 +36,17 @@ pub(super) fn desired_conditions(
     record: &AgentRecord,
     previous: &[Condition],
 ) -> Vec<DesiredCondition> {
-    let reported = [
-        Some(matched(&view.assignment)),
-        Some(connected(view.connection.liveness)),
-        certificate_issued(view),
-        match &view.prerequisites.packages {
-            PackagesView::Nothing => None,
-            PackagesView::Undetermined => known_reason(previous, ConditionType::PackagesInstalled),
-            PackagesView::Known(reason, message) => Some((*reason, message.clone())),
-        },
-        Some(config_applied(view, record)),
-        Some(healthy(record, previous)),
-    ];
-    let reported = reported.into_iter().flatten().map(|(reason, message)| (reason, shorten(&message, ERROR_LIMIT)));
+    let prerequisites = prerequisites().filter_map(|(kind, condition)| match &view.prerequisites[kind] {
+        OfferConditionView::Nothing => None,
+        OfferConditionView::Undetermined => known_reason(previous, condition),
+        OfferConditionView::Known(reason, message) => Some((*reason, message.clone())),
+    });
+    let reported = [matched(&view.assignment), connected(view.connection.liveness)]
+        .into_iter()
+        .chain(certificate_issued(view))
+        .chain(prerequisites)
+        .chain([config_applied(view, record), healthy(record, previous)])
+        .map(|(reason, message)| (reason, shorten(&message, ERROR_LIMIT)));
     encoding::conditions(std::iter::once(accepted(view)).chain(reported).collect())
 }
 
@@ -151,7 +150,12 @@ fn config_applied(view: &AgentView, record: &AgentRecord) -> (AgentReason, Strin
             let result = offer_result(record, offered.as_bytes());
             // The agent may have got the configuration before the operator began to withhold it.
             let is_unanswered = matches!(result.0, AgentReason::Pending | AgentReason::ReportUnsupported);
-            view.prerequisites.config.clone().filter(|_| is_unanswered).unwrap_or(result)
+            if is_unanswered
+                && let OfferConditionView::Known(reason, why) = &view.prerequisites[OfferKind::RemoteConfig]
+            {
+                return (*reason, why.clone());
+            }
+            result
         }
     }
 }

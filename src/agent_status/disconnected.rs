@@ -13,6 +13,7 @@ use super::{
     conditions::{self, known_reason, offer_result},
     encoding::{self, DENIED_MESSAGE, REVOKED_MESSAGE},
     from_status::record_from_status,
+    offers::prerequisites,
 };
 use crate::api::{
     agent::{AgentStatus, EffectiveConfigStatus},
@@ -118,17 +119,15 @@ fn config_applied(status: &AgentStatus, fleet_uid: &str) -> (AgentReason, String
 /// Returns the conditions with these changes and the resulting `Ready`. Keeps conditions that this version does not
 /// know.
 fn update_conditions(status: &AgentStatus, changes: &[(AgentReason, String)], now: Timestamp) -> Vec<Condition> {
-    use ConditionType::{Accepted, ConfigApplied, Connected, Healthy, Matched, PackagesInstalled};
+    use ConditionType::{Accepted, ConfigApplied, Connected, Healthy, Matched};
     let previous = &status.conditions;
     let current = |kind: ConditionType| {
         let change = changes.iter().find(|(reason, _)| reason.condition() == kind);
         change.cloned().or_else(|| known_reason(previous, kind))
     };
     // The conditions that `Ready` depends on, most important first.
-    let found = [Accepted, Matched, Connected, PackagesInstalled, ConfigApplied, Healthy]
-        .into_iter()
-        .filter_map(current)
-        .collect();
+    let first = [Accepted, Matched, Connected].into_iter().chain(prerequisites().map(|(_, condition)| condition));
+    let found = first.chain([ConfigApplied, Healthy]).filter_map(current).collect();
     let generation = Some(status.observed_generation).filter(|generation| *generation >= 0);
     let mut conditions = merge(previous, encoding::conditions(found), generation, now);
     let unknown: Vec<Condition> =

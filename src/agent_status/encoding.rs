@@ -12,6 +12,8 @@ use crate::api::{
 /// The maximum length of the message of `Ready` in bytes. It repeats the message of another condition; the limit is the
 /// length of the longest command, [`approval_command`].
 const READY_LIMIT: usize = 172;
+/// The maximum length in bytes of an error whose complete text is elsewhere in the status, mostly in a condition.
+pub(super) const SHORT_ERROR_LIMIT: usize = 96;
 
 /// Returns the bytes as lower-case hex digits.
 #[must_use]

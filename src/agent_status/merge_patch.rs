@@ -1,7 +1,10 @@
 //! Computes the difference between two statuses as a JSON merge patch (RFC 7386).
 
+use opamp::offers::OfferKind;
 use serde::Serialize;
 use serde_json::{Map, Value};
+
+use super::offers::status_rules;
 
 /// Returns the merge patch that turns the acknowledged status into the wanted one, or `None` if they are equal.
 ///
@@ -21,8 +24,8 @@ pub fn difference(acknowledged: &Value, wanted: &Value) -> Option<Value> {
 }
 
 /// The fields of an Agent's status that contain texts, sizes and hashes from the agent's reports.
-const TEXTS: [&str; 7] =
-    ["attributes", "availableComponents", "customCapabilities", "effectiveConfig", "error", "health", "packages"];
+const TEXTS: [&str; 6] =
+    ["attributes", "availableComponents", "customCapabilities", "effectiveConfig", "error", "health"];
 
 /// Returns whether a patch between two statuses of an Agent changes only texts, sizes and hashes from the agent's
 /// reports. Returns `false` if the type, status or reason of a condition changes.
@@ -31,6 +34,7 @@ pub fn changes_only_texts(patch: &Value, acknowledged: &Value, wanted: &Value) -
     let Value::Object(patch) = patch else { return false };
     patch.iter().all(|(name, patch)| match name.as_str() {
         "conditions" => condition_states(acknowledged) == condition_states(wanted),
+        name if OfferKind::ALL.into_iter().any(|kind| status_rules(kind).texts.contains(&name)) => true,
         name => TEXTS.contains(&name) || changes_only_texts(patch, acknowledged, wanted),
     })
 }

@@ -1,4 +1,4 @@
-//! The status of `ConnectionSettings` and `AgentPackage`.
+//! The status of an object that fleets name, if its kind needs no further fields.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::KubeSchema;

@@ -6,26 +6,36 @@ use jiff::Timestamp;
 use kube::ResourceExt as _;
 
 use super::{
-    context::LeaderContext, inputs::InputSnapshot, runtime::ReconcileResult, status_update::plan_input_status,
+    context::LeaderContext,
+    inputs::InputSnapshot,
+    runtime::{ReconcileResult, ReconciledObjects},
+    status_update::plan_input_status,
 };
 use crate::{
     api::{agent_package::AgentPackage, reasons::PackageReason},
-    revisions::revision::RevisionPackage,
+    revisions::{packages::RevisionPackage, validation::packages::PackageFault},
 };
 
+type ReconciledPackages = ReconciledObjects<AgentPackage, Option<PackageFault>>;
+
 /// Runs the controller until the future is dropped.
-pub async fn run(context: &Arc<LeaderContext>) {
-    context.packages.run(context.fleets.named_objects::<AgentPackage>(), reconcile, context).await;
+pub async fn run(all: Arc<ReconciledPackages>, context: &Arc<LeaderContext>) {
+    let reconcile = |object, context| reconcile(object, Arc::clone(&all), context);
+    all.run(context.fleets.named_objects::<AgentPackage>(), reconcile, context).await;
 }
 
-async fn reconcile(package: Arc<AgentPackage>, context: Arc<LeaderContext>) -> ReconcileResult {
+async fn reconcile(
+    package: Arc<AgentPackage>,
+    all: Arc<ReconciledPackages>,
+    context: Arc<LeaderContext>,
+) -> ReconcileResult {
     let mut inputs = InputSnapshot::new(&*package, &context.sources);
     inputs.add_references(&*package);
     let fleets = inputs.track_fleets::<AgentPackage>(&context.fleets.store);
     let fleets: Vec<String> = fleets.iter().map(|fleet| fleet.name_any()).collect();
     let validated = Arc::clone(&package);
-    let fault = context.packages.compute(&inputs, move |found| RevisionPackage::new(&validated, found).err()).await?;
+    let fault = all.compute(&inputs, move |found| RevisionPackage::new(&validated, found).err()).await?;
     let reason = Option::clone(&fault).unwrap_or((PackageReason::Valid, String::new()));
     let update = plan_input_status(&package.metadata, package.status.as_ref(), &[reason], &fleets, Timestamp::now());
-    context.packages.apply(&package, update, &context.replica).await
+    all.apply(&package, update, &context.replica).await
 }

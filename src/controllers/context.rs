@@ -14,24 +14,17 @@ use super::{
         fleet_counters::{FleetMembers, group_by_fleet},
     },
     certificate_context::CertificateContext,
-    inputs::{sources::Sources, watches::InputWatches},
+    inputs::{InputSnapshot, sources::Sources, watches::InputWatches},
     metrics::ControllerMetrics,
-    remote_config::plan::InspectionSummary,
     runtime::ReconciledObjects,
 };
 use crate::{
     agent_status::agent_cache::AgentCache,
-    api::{
-        agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings,
-        remote_config::RemoteConfig,
-    },
+    api::agent_fleet::AgentFleet,
     effective_configs,
     fleets::{FleetCache, Policy},
     kubernetes::{ApiRequests, ObjectKey, Scope, WatchClient, events::Publisher},
-    revisions::{
-        compile::CompilationResult,
-        validation::{credentials::CredentialFaults, packages::PackageFault},
-    },
+    revisions::compile::{CompilationResult, NamedInputs},
 };
 
 /// What the controllers need from the rest of the process.
@@ -66,15 +59,16 @@ pub struct Context {
     pub metrics: ControllerMetrics,
 }
 
+/// Returns the objects that a fleet names, and adds them to its inputs.
+type ReadNamedInputs = Box<dyn Fn(&AgentFleet, &mut InputSnapshot) -> NamedInputs + Send + Sync>;
+
 /// What only the leader knows. Each new leader lists and computes all of it again.
 pub struct LeaderContext {
     pub replica: Arc<Context>,
     /// The scope of the replica, without the namespaces that the leader may not read.
     pub scope: Scope,
     pub fleets: ReconciledObjects<AgentFleet, CompilationResult>,
-    pub remote_configs: ReconciledObjects<RemoteConfig, InspectionSummary>,
-    pub connection_settings: ReconciledObjects<ConnectionSettings, CredentialFaults>,
-    pub packages: ReconciledObjects<AgentPackage, Option<PackageFault>>,
+    pub named_inputs: ReadNamedInputs,
     pub sources: Arc<Sources>,
     /// The members of each fleet, at most one second old.
     pub members: ArcSwap<FleetMembers>,
@@ -85,15 +79,13 @@ pub struct LeaderContext {
 
 impl LeaderContext {
     /// Starts the watches, and waits until all objects are listed. Before that, a missing object may still exist.
-    pub async fn load(replica: Arc<Context>, watches: &mut InputWatches) -> Self {
+    pub async fn load(replica: Arc<Context>, watches: &mut InputWatches, named_inputs: ReadNamedInputs) -> Self {
         replica.agents.synced().await;
         // This cannot fail, because the cache owns the sender.
         let _ = replica.fleet_cache.synced().wait_for(|synced| *synced).await;
         Self {
             fleets: ReconciledObjects::watch(watches, &replica.metrics).await,
-            remote_configs: ReconciledObjects::watch(watches, &replica.metrics).await,
-            connection_settings: ReconciledObjects::watch(watches, &replica.metrics).await,
-            packages: ReconciledObjects::watch(watches, &replica.metrics).await,
+            named_inputs,
             sources: Arc::new(Sources::watch(watches, replica.client.clone(), replica.requests.clone()).await),
             members: ArcSwap::from_pointee(group_by_fleet(replica.agents.all())),
             comparisons: Mutex::default(),

@@ -35,8 +35,12 @@ use futures::FutureExt as _;
 use tokio::{sync::watch, time::sleep};
 
 pub use self::{context::Context, metrics::ControllerMetrics};
-use self::{context::LeaderContext, inputs::watches::InputWatches};
-use crate::kubernetes::leases::Leadership;
+use self::{
+    context::LeaderContext,
+    inputs::{InputSnapshot, watches::InputWatches},
+    runtime::ReconciledObjects,
+};
+use crate::{kubernetes::leases::Leadership, revisions::compile::NamedInputs};
 
 /// Delay before the controllers restart after a panic. The cause probably still exists.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
@@ -70,13 +74,13 @@ async fn lead(context: &Arc<Context>) {
 async fn reconcile_resources(replica: Arc<Context>) {
     let mut skipped = BTreeSet::new();
     loop {
-        let mut watches = InputWatches::new(replica.watch_client.clone(), replica.scope.without(&skipped));
-        let context = tokio::select! {
-            context = LeaderContext::load(Arc::clone(&replica), &mut watches) => Arc::new(context),
+        let watches = InputWatches::new(replica.watch_client.clone(), replica.scope.without(&skipped));
+        let controllers = tokio::select! {
+            controllers = load_controllers(Arc::clone(&replica), watches) => controllers,
             () = wait_for_access_change(&mut skipped, &replica) => continue,
         };
         tokio::select! {
-            () = run_controllers(context, watches) => return,
+            () = controllers => return,
             () = wait_for_access_change(&mut skipped, &replica), if !skipped.is_empty() => {}
         }
     }
@@ -99,15 +103,28 @@ async fn wait_for_access_change(skipped: &mut BTreeSet<String>, replica: &Contex
     }
 }
 
-async fn run_controllers(context: Arc<LeaderContext>, watches: InputWatches) {
-    tokio::join!(
-        certificate_authority::copies::run(&context, watches.changes.subscribe()),
-        watches.tasks.join_all(),
-        agent_fleet::run(&context),
-        remote_config::run(&context),
-        connection_settings::run(&context),
-        agent_package::run(&context),
-        agent_cleanup::run(&context),
-        pod_events::run(&context.replica),
-    );
+/// Lists all objects. Returns the future that runs the controllers.
+async fn load_controllers(replica: Arc<Context>, mut watches: InputWatches) -> impl Future<Output = ()> {
+    let configs = Arc::new(ReconciledObjects::watch(&mut watches, &replica.metrics).await);
+    let settings = Arc::new(ReconciledObjects::watch(&mut watches, &replica.metrics).await);
+    let packages = Arc::new(ReconciledObjects::watch(&mut watches, &replica.metrics).await);
+    let stores = (configs.store.clone(), settings.store.clone(), packages.store.clone());
+    let named_inputs = move |fleet: &_, inputs: &mut InputSnapshot| NamedInputs {
+        remote_configs: inputs.add_named(fleet, &stores.0),
+        connection_settings: inputs.add_named(fleet, &stores.1),
+        packages: inputs.add_named(fleet, &stores.2),
+    };
+    let context = Arc::new(LeaderContext::load(replica, &mut watches, Box::new(named_inputs)).await);
+    async move {
+        tokio::join!(
+            certificate_authority::copies::run(&context, watches.changes.subscribe()),
+            watches.tasks.join_all(),
+            agent_fleet::run(&context),
+            remote_config::run(configs, &context),
+            connection_settings::run(settings, &context),
+            agent_package::run(packages, &context),
+            agent_cleanup::run(&context),
+            pod_events::run(&context.replica),
+        );
+    }
 }

@@ -90,7 +90,7 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     pub async fn run<C, F: Future<Output = ReconcileResult> + Send + 'static>(
         &self,
         triggers: impl Stream<Item = Vec<ObjectKey>> + Send + 'static,
-        reconcile: fn(Arc<K>, Arc<C>) -> F,
+        reconcile: impl Fn(Arc<K>, Arc<C>) -> F,
         context: &Arc<C>,
     ) {
         let (states, store) = (Arc::clone(&self.states), self.store.clone());

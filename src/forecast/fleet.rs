@@ -109,7 +109,7 @@ fn compile_edit(
     let (old, new) = (edit.before.as_ref().map(|before| old_inputs.compile(before)), inputs.compile(fleet));
     let packed = old.iter().flatten().chain(&new).map(|compiled| compiled.revision.to_secret(fleet));
     packed.flat_map(|secret| Revision::from_secret(&secret)).for_each(|(_, revision)| known.insert(revision));
-    let credentials = old.iter().flatten().flat_map(Compiled::credential_uses).flat_map(|it| it.references());
+    let credentials = old.iter().flatten().flat_map(|it| it.without_files.references());
     let is_rotated =
         |it: &SourceReference| inputs.references.get(it).is_some_and(|new| old_inputs.references.get(it) != Some(new));
     let rotated: Vec<_> = credentials.filter(is_rotated).collect();
@@ -131,7 +131,7 @@ fn compile_edit(
 }
 
 fn credential_faults(compiled: &Compiled, inputs: &NamespaceInputs) -> Vec<String> {
-    let Some(settings) = &compiled.settings else { return Vec::new() };
+    let Some(settings) = &compiled.without_files.opamp else { return Vec::new() };
     let readable =
         settings.credential_uses().filter(|it| !it.references().iter().any(|it| inputs.unreadable.contains(it)));
     let faults = readable.filter_map(|it| validate_use(&it, &inputs.references));

@@ -8,7 +8,7 @@ use super::{change::ForecastError, members::Membership};
 use crate::{
     api::agent::Agent,
     controllers::agent_fleet::concerned_agents::RevisionComparison,
-    fleets::{LoadedRevision, offers::packages::has_new_packages},
+    fleets::LoadedRevision,
     revisions::revision::{Revision, SecretContent},
 };
 
@@ -31,7 +31,7 @@ pub struct ReceivingAgent<'a> {
 pub enum PredictedResult {
     /// The operator sends the offer.
     Offered,
-    /// The configuration needs components, but those of the agent are unknown, or change with its packages.
+    /// The configuration needs components, but those of the agent are unknown, or change with its prerequisites.
     Unchecked,
     /// The agent lacks this component.
     Lacks(String),
@@ -83,12 +83,12 @@ impl KnownRevisions {
         let files = files.filter(|files| agent.last_reported.as_deref() != Some(files.hash.as_bytes()));
         let gets_files =
             agent.accepts_remote_config && files.is_some_and(|new| offered.is_none_or(|old| old.hash != new.hash));
-        let installed = old.as_ref().map(|old| old.packages()).unwrap_or_default();
+        let (previous, next) = (old.as_ref().map(|old| old.without_files()), new.without_files());
         let result = if let Some(error) = concerned.error {
             PredictedResult::Fails(error.to_string())
-        } else if agent.accepts_packages && has_new_packages(installed, new.packages(), |key| attributes.get(key)) {
+        } else if next.has_new_prerequisites(previous, agent.capabilities, |key| attributes.get(key)) {
             let unchecked = || check_components(agent.uid, &attributes, None, new);
-            new.missing_artifact(&attributes).map_or_else(unchecked, |error| PredictedResult::Fails(error.to_string()))
+            next.prerequisite_fault(|key| attributes.get(key)).map_or_else(unchecked, PredictedResult::Fails)
         } else if gets_files {
             check_components(agent.uid, &attributes, member.components, new)
         } else if new.settings() == old.as_ref().and_then(|old| old.settings()) {

@@ -6,15 +6,18 @@ use std::{
     sync::Arc,
 };
 
-use kube::core::ObjectMeta;
+use kube::{Resource, ResourceExt as _, core::ObjectMeta};
+use serde::de::DeserializeOwned;
 
 use super::{
-    connection_settings::{CredentialUse, RevisionConnectionSettings, SourceReference, to_revision_settings},
+    connection_settings::{RevisionConnectionSettings, SourceReference, to_revision_settings},
+    packages::RevisionPackage,
     references::ResolvedReferences,
-    revision::{MAX_ENTRIES, Revision, RevisionEntry, RevisionPackage, SecretContent},
+    revision::{MAX_ENTRIES, Revision, RevisionEntry, SecretContent},
     revision_secret::PackedRevision,
     validation::{
         collector_config::{Warning, find_undefined},
+        credentials::validate,
         duplicate_files::find_clashes,
         packages::{compile_packages, package_references},
         remote_config::{inspect, references},
@@ -26,11 +29,13 @@ use crate::api::{
 };
 
 /// A kind of object that fleets name, and that becomes a part of their revisions.
-pub trait FleetInput {
+pub trait FleetInput: DeserializeOwned + Resource<DynamicType = ()> {
     /// Returns the names of the objects of this kind that a fleet uses.
     fn named_by(fleet: &AgentFleetSpec) -> Vec<&String>;
     /// Returns the object's references to ConfigMaps and Secrets.
     fn references(&self) -> BTreeSet<SourceReference>;
+    /// Checks the object without a fleet.
+    fn faults(&self, found: &ResolvedReferences) -> Vec<String>;
 }
 
 impl FleetInput for RemoteConfig {
@@ -40,6 +45,10 @@ impl FleetInput for RemoteConfig {
 
     fn references(&self) -> BTreeSet<SourceReference> {
         references(&self.spec)
+    }
+
+    fn faults(&self, found: &ResolvedReferences) -> Vec<String> {
+        inspect(&self.spec, found).findings().iter().map(|(_, message)| message.clone()).collect()
     }
 }
 
@@ -51,6 +60,13 @@ impl FleetInput for ConnectionSettings {
     fn references(&self) -> BTreeSet<SourceReference> {
         to_revision_settings("", &self.spec).iter().flat_map(RevisionConnectionSettings::references).collect()
     }
+
+    fn faults(&self, found: &ResolvedReferences) -> Vec<String> {
+        match to_revision_settings(&self.name_any(), &self.spec) {
+            Ok(settings) => validate(&settings, found).into_iter().map(|(_, message)| message).collect(),
+            Err(incomplete) => vec![incomplete],
+        }
+    }
 }
 
 impl FleetInput for AgentPackage {
@@ -60,6 +76,10 @@ impl FleetInput for AgentPackage {
 
     fn references(&self) -> BTreeSet<SourceReference> {
         package_references(&self.spec)
+    }
+
+    fn faults(&self, found: &ResolvedReferences) -> Vec<String> {
+        RevisionPackage::new(self, found).err().into_iter().map(|(_, message)| message).collect()
     }
 }
 
@@ -74,7 +94,18 @@ pub struct NamedInputs {
     pub packages: BTreeMap<String, Arc<AgentPackage>>,
 }
 
+/// Provides objects of any kind that fleets name.
+pub trait InputSource {
+    /// Returns the objects of one kind by name.
+    fn objects<K: FleetInput>(&mut self) -> BTreeMap<String, Arc<K>>;
+}
+
 impl NamedInputs {
+    /// Reads the objects of all kinds.
+    pub fn read(source: &mut impl InputSource) -> Self {
+        Self { remote_configs: source.objects(), connection_settings: source.objects(), packages: source.objects() }
+    }
+
     /// Returns the metadata of all objects.
     pub fn metadata(&self) -> impl Iterator<Item = &ObjectMeta> {
         (self.remote_configs.values().map(|it| &it.metadata))
@@ -88,21 +119,10 @@ impl NamedInputs {
 pub struct Compiled {
     /// The revision, ready to be stored in a Secret.
     pub revision: PackedRevision,
-    /// The connection settings of the revision. The credentials that they reference must be stored before the revision
-    /// is offered.
-    pub settings: Option<RevisionConnectionSettings>,
-    /// The packages of the revision. The same applies to their credentials.
-    pub packages: Vec<RevisionPackage>,
+    /// All parts except the files. The credentials that they refer to must be stored before the revision is offered.
+    pub without_files: Revision,
     /// Possible mistakes in the inputs.
     pub warnings: Vec<Warning>,
-}
-
-impl Compiled {
-    /// Returns the fields of the revision that refer to credentials.
-    pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
-        let of_settings = self.settings.iter().flat_map(RevisionConnectionSettings::credential_uses);
-        of_settings.chain(self.packages.iter().flat_map(RevisionPackage::credential_uses))
-    }
 }
 
 /// A fault in the inputs, as the reason and message of a condition. The message never quotes content from a Secret.
@@ -132,7 +152,7 @@ pub fn compile(
         return Err(vec![fault]);
     }
     let packed = revision.pack().map_err(|error| vec![(FleetReason::TooLarge, error.to_string())])?;
-    Ok(Compiled { revision: packed, settings: revision.opamp, packages: revision.packages, warnings })
+    Ok(Compiled { revision: packed, without_files: Revision { entries: Vec::new(), ..revision }, warnings })
 }
 
 fn compile_files(
@@ -195,7 +215,9 @@ fn check_secrets_need_tls(revision: &Revision, secrets: SecretContent) -> Option
         let settings = revision.opamp.as_ref()?;
         Some(format!("ConnectionSettings {}, {}", settings.name, settings.secret_reference()?))
     };
-    let header = |it: &RevisionPackage| Some(format!("AgentPackage {}, {}", it.name, it.references().next()?));
+    let header = |it: &RevisionPackage| {
+        Some(format!("AgentPackage {}, {}", it.name, it.credential_uses().next()?.references().pop()?))
+    };
     let source = file.or_else(credential).or_else(|| revision.packages.iter().find_map(header))?;
     let message = format!("{source} comes from a Secret, but agents connect without TLS");
     Some((FleetReason::SecretsNeedTls, message))
@@ -408,7 +430,7 @@ mod tests {
         namespace.settings = Some(settings("wss://a"));
         let with = namespace.compile(json!([{"name": "z"}])).unwrap();
         assert_ne!(with.revision.hash(), without.revision.hash());
-        let references: Vec<_> = with.settings.iter().flat_map(RevisionConnectionSettings::references).collect();
+        let references: Vec<_> = with.without_files.references().collect();
         assert_eq!(references, [SourceReference::secret("t", "header")]);
         namespace.settings = Some(settings("wss://b"));
         assert_ne!(namespace.compile(json!([{"name": "z"}])).unwrap().revision.hash(), with.revision.hash());

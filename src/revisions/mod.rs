@@ -11,6 +11,7 @@ mod base64_text;
 pub mod compile;
 pub mod connection_settings;
 pub mod credentials;
+pub mod packages;
 pub mod references;
 pub mod revision;
 pub mod revision_secret;

@@ -4,16 +4,17 @@
 use std::{collections::BTreeMap, fmt};
 
 use bytes::Bytes;
+use opamp::{capabilities::CapabilitySet, offers::OfferKind};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{
     base64_text,
-    connection_settings::{RevisionConnectionSettings, RevisionHeader},
+    connection_settings::{CredentialUse, RevisionConnectionSettings, SourceReference},
+    packages::{RevisionPackage, artifact_for, has_new_packages},
     yaml::Quoting,
 };
 use crate::api::{
-    agent_package::AgentPackageType,
     remote_config::{ConfigFormat, TemplateMode},
     selector::AttributeSelector,
 };
@@ -64,39 +65,6 @@ pub struct Revision {
     /// The packages. Omitted if empty, so that revisions without packages keep their hashes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packages: Vec<RevisionPackage>,
-}
-
-/// A validated `AgentPackage`.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RevisionPackage {
-    /// The name of the `AgentPackage`.
-    pub name: String,
-    /// The key of the package in an offer.
-    pub package_name: String,
-    /// The role of the package.
-    pub package_type: AgentPackageType,
-    /// The offered version.
-    pub version: String,
-    /// The files. An agent gets the first one that selects it.
-    pub artifacts: Vec<RevisionArtifact>,
-}
-
-/// The file of a package for one platform.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct RevisionArtifact {
-    /// Selects the agents that get the file.
-    pub selector: AttributeSelector,
-    /// Where agents download the file.
-    pub url: String,
-    /// The 32 bytes of the file's SHA-256 (AMB-35).
-    #[serde(with = "base64_text")]
-    pub sha256: Bytes,
-    /// The signature. Empty if there is none.
-    #[serde(with = "base64_text")]
-    pub signature: Bytes,
-    /// The headers of the download request.
-    pub headers: Vec<RevisionHeader>,
 }
 
 /// The files of one `RemoteConfig`, and the agents that receive them.
@@ -255,6 +223,33 @@ impl Revision {
             return Err(CanonicalError::TooManyEntries(revision.entries.len()));
         }
         Ok(revision)
+    }
+
+    /// Returns all parts of the revision that refer to credentials.
+    pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
+        let of_settings = self.opamp.iter().flat_map(RevisionConnectionSettings::credential_uses);
+        of_settings.chain(self.packages.iter().flat_map(RevisionPackage::credential_uses))
+    }
+
+    /// Returns all references to credentials.
+    pub fn references(&self) -> impl Iterator<Item = SourceReference> {
+        self.credential_uses().flat_map(|it| it.references())
+    }
+
+    /// Returns whether an agent needs other prerequisites for this revision than for the previous one.
+    pub fn has_new_prerequisites<'a>(
+        &self,
+        previous: Option<&Self>,
+        capabilities: CapabilitySet,
+        attribute: impl Fn(&str) -> Option<&'a str>,
+    ) -> bool {
+        OfferKind::Packages.is_accepted_with(capabilities)
+            && has_new_packages(previous.map_or(&[], |it| &it.packages), &self.packages, attribute)
+    }
+
+    /// Returns why the agent with these attributes cannot get its prerequisites.
+    pub fn prerequisite_fault<'a>(&self, attribute: impl Fn(&str) -> Option<&'a str>) -> Option<String> {
+        self.packages.iter().find_map(|package| Some(artifact_for(package, &attribute).err()?.to_string()))
     }
 
     /// Returns the total size of all file bodies in bytes.

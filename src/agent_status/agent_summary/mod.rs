@@ -10,7 +10,12 @@ use std::{net::SocketAddr, sync::Arc};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use kube::Resource;
-use opamp::{InstanceUid, capabilities::CapabilitySet, messages::AgentCapabilities as Capability, offers::OfferHash};
+use opamp::{
+    InstanceUid,
+    capabilities::CapabilitySet,
+    messages::AgentCapabilities as Capability,
+    offers::{OfferHash, OfferKind, PerKind},
+};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::interner::Interner;
@@ -20,7 +25,11 @@ pub use self::{
     progress::{FAILURE_LIMIT, OfferProgress},
     requests::RequestsSummary,
 };
-use super::encoding::parse_hex;
+pub use super::agent_view::Acceptance;
+use super::{
+    encoding::parse_hex,
+    offers::{prerequisites, status_rules},
+};
 use crate::api::{
     agent::{
         Access, Agent, AgentConnectionSettings, AgentStatus, AgentTransport, CertificateStatus, ConnectionStatus,
@@ -76,10 +85,8 @@ pub struct AgentSummary {
     pub healthy: Option<ConditionSummary>,
     /// Whether the agent uses the configuration that its fleet offers.
     pub config_applied: Option<ConditionSummary>,
-    /// The reason of `PackagesInstalled`, if the fleet offers packages.
-    pub packages: Option<AgentReason>,
-    /// Whether the agent accepts packages (capability `AcceptsPackages`).
-    pub accepts_packages: bool,
+    /// The reason of the condition of each prerequisite that the fleet offers.
+    pub prerequisites: PerKind<Option<AgentReason>>,
     /// What the agent has done with the offers of its revision.
     pub progress: OfferProgress,
     /// The agent's attributes, from which the leader computes its offers.
@@ -106,19 +113,6 @@ pub struct AgentSummary {
     pub effective_config: Option<Arc<str>>,
     /// The requests of users. `None` if the agent never had any.
     pub requests: Option<Box<RequestsSummary>>,
-}
-
-/// Whether an agent is admitted.
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub enum Acceptance {
-    /// The agent is admitted.
-    Admitted,
-    /// The fleet requires a user's approval, which is still missing.
-    Pending,
-    /// A user has denied the agent.
-    Denied,
-    /// A user has revoked the agent.
-    Revoked,
 }
 
 /// How a user has excluded an agent.
@@ -208,7 +202,7 @@ pub struct RevisionSummary {
     pub fleet_uid: Arc<str>,
     /// The fleet's epoch when it assigned the revision.
     pub epoch: i64,
-    /// When the fleet assigned the revision, or when the agent last installed packages or restarted with it.
+    /// When the fleet assigned the revision, or when the agent last got a prerequisite or restarted with it.
     pub undisturbed_since: Timestamp,
     /// Whether the agent was unhealthy before it got the revision.
     pub was_unhealthy: bool,
@@ -295,8 +289,8 @@ impl RevisionSummary {
     fn new(revision: AssignedRevision, conditions: &[Condition], interner: &mut Interner) -> Self {
         let AssignedRevision { hash, fleet_uid, epoch, since, was_unhealthy, restarts, restarted_at, .. } = revision;
         let (hash, fleet_uid) = (interner.intern(&hash), interner.intern(&fleet_uid));
-        let installed = find(conditions, ConditionType::PackagesInstalled).map(|it| it.last_transition_time.clone());
-        let undisturbed_since = restarted_at.or(since).max(installed).map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+        let changes = prerequisites().filter_map(|(_, it)| Some(find(conditions, it)?.last_transition_time.clone()));
+        let undisturbed_since = restarted_at.or(since).max(changes.max()).map_or(Timestamp::UNIX_EPOCH, |time| time.0);
         Self { hash, fleet_uid, epoch, undisturbed_since, was_unhealthy, restarts }
     }
 }
@@ -338,8 +332,7 @@ pub(super) fn summarise(
         connected: condition(ConditionType::Connected),
         healthy: condition(ConditionType::Healthy),
         config_applied: condition(ConditionType::ConfigApplied),
-        packages: packages_reason(&status.conditions),
-        accepts_packages: capabilities.has(Capability::AcceptsPackages),
+        prerequisites: PerKind::from_fn(|kind| prerequisite_reason(kind, &status.conditions)),
         acceptance: acceptance(&status.conditions),
         accepted_since: find(&status.conditions, ConditionType::Accepted).map(|found| found.last_transition_time.0),
         progress,
@@ -395,8 +388,8 @@ fn acceptance(conditions: &[Condition]) -> Option<Acceptance> {
     }
 }
 
-fn packages_reason(conditions: &[Condition]) -> Option<AgentReason> {
-    let condition = find(conditions, ConditionType::PackagesInstalled)?;
+fn prerequisite_reason(kind: OfferKind, conditions: &[Condition]) -> Option<AgentReason> {
+    let condition = find(conditions, status_rules(kind).prerequisite?)?;
     AgentReason::ALL.iter().copied().find(|reason| reason.declaration().name == condition.reason)
 }
 

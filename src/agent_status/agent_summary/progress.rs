@@ -1,32 +1,16 @@
 //! Combines the results of all kinds of offers. Rollouts and the counters of a fleet depend only on this result.
 
 use jiff::Timestamp;
-use opamp::text::shorten;
+use opamp::{offers::OfferKind, text::shorten};
 
-use crate::api::{agent::AgentStatus, reasons::AgentReason};
+use crate::{
+    agent_status::offers::status_rules,
+    api::{agent::AgentStatus, reasons::AgentReason},
+};
 
 /// The maximum length in bytes of a stored error message. It is enough for the samples in a fleet's status, of which
 /// there are at most twenty.
 pub const FAILURE_LIMIT: usize = 500;
-
-/// The reasons of conditions that mean that the agent will not run its revision.
-const REFUSALS: &[AgentReason] = &[
-    AgentReason::InstallFailed,
-    AgentReason::NoArtifact,
-    AgentReason::ConfigFailed,
-    AgentReason::TemplateFailed,
-    AgentReason::ComponentMissing,
-];
-/// The reasons of conditions that mean that the agent does not run its revision yet.
-const UNFINISHED: &[AgentReason] = &[
-    AgentReason::Applying,
-    AgentReason::NoRevision,
-    AgentReason::InstallPending,
-    AgentReason::Downloading,
-    AgentReason::Installing,
-    AgentReason::WaitingForConfig,
-    AgentReason::WaitingForPackages,
-];
 
 /// What an agent has done with the offers of its revision.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -61,7 +45,10 @@ impl OfferProgress {
             let wanted = (reason.condition().as_str(), reason.declaration().name);
             Some((*reason, &status.conditions.iter().find(|it| (&*it.type_, &*it.reason) == wanted)?.message))
         };
-        if let Some((reason, message)) = REFUSALS.iter().find_map(find) {
+        // A failed prerequisite explains more than the configuration that depends on it.
+        let mut kinds = OfferKind::ALL.map(status_rules);
+        kinds.sort_by_key(|rules| rules.prerequisite.is_none());
+        if let Some((reason, message)) = kinds.iter().flat_map(|rules| rules.refusals).find_map(find) {
             let config = status.remote_config.as_ref().filter(|_| reason == AgentReason::ConfigFailed);
             let at = config.and_then(|config| Some(config.failed.as_ref()?.at.0));
             return Self::refused(reason.declaration().name, message, at);
@@ -73,7 +60,7 @@ impl OfferProgress {
         let is_withheld = status.connection_settings.as_ref().is_some_and(|it| !it.withheld.is_empty());
         if let Some(failed) = failed {
             Self::refused("ConnectionSettingsFailed", &failed.error, Some(failed.at.0))
-        } else if UNFINISHED.iter().find_map(find).is_some() {
+        } else if kinds.iter().flat_map(|rules| rules.unfinished).find_map(find).is_some() {
             Self::Applying
         } else if is_withheld || settings.is_some_and(|it| it.status.as_deref() == Some("Applying")) {
             Self::Connecting

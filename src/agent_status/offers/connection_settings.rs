@@ -3,22 +3,35 @@
 use jiff::Timestamp;
 use opamp::{
     messages::AgentCapabilities as Capability,
-    offers::OfferKind,
+    offers::{OfferKind, OfferStatus},
     reports::AgentRecord,
     text::{ERROR_LIMIT, shorten},
 };
 
+use super::rules::{StatusRules, failed_offer, read_failed_offer};
 use crate::{
     agent_status::{
         agent_view::{AgentView, ConnectionSettingsView, IssuedCertificateView},
         encoding,
-        render::failed_offer,
     },
     api::agent::{AgentConnectionSettings, AgentStatus, CertificateStatus},
 };
 
+pub(super) const RULES: StatusRules = StatusRules {
+    render: |view, record, status| status.connection_settings = connection_settings(view, record, status),
+    read_back: |status| {
+        let failed = read_failed_offer(status.connection_settings.as_ref()?.failed.as_ref(), status);
+        Some(OfferStatus { report: None, failed })
+    },
+    texts: &[],
+    refusals: &[],
+    unfinished: &[],
+    prerequisite: None,
+    count: |_, _| {},
+};
+
 /// Returns the offered settings and their result.
-pub fn connection_settings(
+fn connection_settings(
     view: &AgentView,
     record: &AgentRecord,
     previous: &AgentStatus,

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use opamp::{
-    messages::PackageStatusEnum,
+    messages::{AgentCapabilities as Capability, PackageStatusEnum},
     offers::{
         OfferKind,
         packages::{PackageReport, PackageSet},
@@ -11,7 +11,36 @@ use opamp::{
     text::shorten,
 };
 
-use crate::api::{agent_package::ReportedPackage, reasons::AgentReason};
+use super::rules::StatusRules;
+use crate::{
+    agent_status::encoding::SHORT_ERROR_LIMIT,
+    api::{
+        agent_package::{PackageCounts, ReportedPackage},
+        condition::{ConditionStatus, ConditionType},
+        reasons::AgentReason,
+    },
+};
+
+pub(super) const RULES: StatusRules = StatusRules {
+    render: |_, record, status| match &record.details.packages {
+        Some(reports) => status.packages = reports.0.iter().map(reported_package).collect(),
+        None if record.capabilities.has(Capability::ReportsPackageStatuses) => {}
+        None => status.packages.clear(),
+    },
+    // The operator offers packages only after the agent has reported them to this process.
+    read_back: |_| None,
+    texts: &["packages"],
+    refusals: &[AgentReason::InstallFailed, AgentReason::NoArtifact],
+    unfinished: &[
+        AgentReason::InstallPending,
+        AgentReason::Downloading,
+        AgentReason::Installing,
+        AgentReason::WaitingForConfig,
+        AgentReason::WaitingForPackages,
+    ],
+    prerequisite: Some(ConditionType::PackagesInstalled),
+    count: |counts, reason| *package_counter(counts.packages.get_or_insert_default(), reason) += 1,
+};
 
 /// Returns the condition `PackagesInstalled` of an agent that should have this set. `attempt` is the start of the
 /// rollout; the operator offers again what failed before it.
@@ -80,16 +109,25 @@ fn reason(state: PackageStatusEnum) -> AgentReason {
     }
 }
 
-/// Returns `status.packages`, or `None` if the agent has not reported its packages to this process.
-pub fn reported_packages(record: &AgentRecord, error_limit: usize) -> Option<Vec<ReportedPackage>> {
-    let packages = record.details.packages.as_ref()?.0.iter().map(|report| ReportedPackage {
+fn reported_package(report: &PackageReport) -> ReportedPackage {
+    ReportedPackage {
         name: report.name.clone(),
         offered_version: report.offered_version.clone(),
         installed_version: report.installed_version.clone(),
         status: reason(report.state).declaration().name.into(),
-        error: shorten(&report.error, error_limit),
+        error: shorten(&report.error, SHORT_ERROR_LIMIT),
         download_percent: report.download.map(|(percent, _)| percent),
         download_bytes_per_second: report.download.map(|(_, rate)| rate),
-    });
-    Some(packages.collect())
+    }
+}
+
+fn package_counter(counts: &mut PackageCounts, reason: AgentReason) -> &mut i64 {
+    match (reason.verdict(), reason) {
+        (ConditionStatus::True, _) => &mut counts.installed,
+        (ConditionStatus::Unknown, _) => &mut counts.unsupported,
+        (ConditionStatus::False, AgentReason::InstallFailed | AgentReason::NoArtifact) => &mut counts.install_failed,
+        (ConditionStatus::False, AgentReason::Downloading) => &mut counts.downloading,
+        (ConditionStatus::False, AgentReason::Installing) => &mut counts.installing,
+        (ConditionStatus::False, _) => &mut counts.install_pending,
+    }
 }

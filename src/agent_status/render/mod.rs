@@ -12,36 +12,29 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use opamp::{
     messages::AgentCapabilities as Capability,
-    offers::{FailedOffer, OfferKind, OfferReport, OfferState},
+    offers::OfferKind,
     reports::{AgentRecord, AttributeMap, Attributes, Health},
     text::shorten,
 };
 
 use super::{
-    agent_view::{AgentView, EffectiveConfigTextView, EffectiveConfigView, FleetOfferView, LivenessView},
+    agent_view::{AgentView, EffectiveConfigTextView, EffectiveConfigView, LivenessView},
     component_names::names_key,
     conditions::desired_conditions,
-    from_status,
-    offers::{
-        connection_settings::{certificate, connection_settings},
-        packages::reported_packages,
-    },
+    encoding::{self, SHORT_ERROR_LIMIT},
+    offers::{connection_settings::certificate, status_rules},
 };
 use crate::{
-    agent_status::encoding,
     api::{
         agent::{
-            AgentRemoteConfig, AgentStatus, AttributesStatus, AvailableComponentsStatus, CollectorStatus,
-            ConnectionStatus, EffectiveConfigStatus, FailedConfigStatus, HealthStatus, Reoffer, SecretName,
-            UnhealthyComponentStatus,
+            AgentStatus, AttributesStatus, AvailableComponentsStatus, CollectorStatus, ConnectionStatus,
+            EffectiveConfigStatus, HealthStatus, Reoffer, SecretName, UnhealthyComponentStatus,
         },
         condition::{ConditionStatus, ConditionType, merge},
     },
     kubernetes::leases::HolderIdentity,
 };
 
-/// The maximum length in bytes of an error whose complete text is elsewhere in the status, mostly in a condition.
-pub(super) const SHORT_ERROR_LIMIT: usize = 96;
 /// The maximum length in bytes of a status word or a component path.
 const WORD_LIMIT: usize = 96;
 /// The maximum number of unhealthy components.
@@ -70,9 +63,10 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
     let mut record = view.record.clone();
     if record.offers[OfferKind::RemoteConfig].report.is_none() && reports(Capability::ReportsRemoteConfig) {
         // `ConfigApplied` compares this report with the current offer.
-        record.offers[OfferKind::RemoteConfig].report = from_status::remote_config(previous).map(Box::new);
+        let known = (status_rules(OfferKind::RemoteConfig).read_back)(previous);
+        record.offers[OfferKind::RemoteConfig].report = known.and_then(|known| known.report);
     }
-    AgentStatus {
+    let mut status = AgentStatus {
         observed_generation: context.generation,
         fleet: view.fleet().map(|fleet| fleet.name.clone()),
         last_fleet: if view.fleet().is_some() { None } else { previous.fleet_or_last() },
@@ -82,21 +76,20 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
         capabilities: record.capabilities.names(),
         health: (record.health.as_ref().map(|reported| health(reported, &record)))
             .or_else(|| previous.health.clone().filter(|_| reports(Capability::ReportsHealth))),
-        remote_config: remote_config(view, &record, previous),
         effective_config: effective_config(view, &record, previous),
-        packages: reported_packages(&record, SHORT_ERROR_LIMIT)
-            .or_else(|| reports(Capability::ReportsPackageStatuses).then(|| previous.packages.clone()))
-            .unwrap_or_default(),
-        connection_settings: connection_settings(view, &record, previous),
         certificate: certificate(view, previous, context.now),
         available_components: available_components(&record, previous),
         custom_capabilities: custom_capabilities(view, previous),
         // The view comes from the cache, which may be older than the status.
         reoffer: (view.reoffer_granted.max(previous.reoffer.as_ref().map(|last| last.requested_at.0)))
             .map(|requested_at| Reoffer { requested_at: Time(requested_at) }),
-        commands: previous.commands.clone(),
         conditions: conditions(view, &record, previous, context),
+        ..previous.clone()
+    };
+    for kind in OfferKind::ALL {
+        (status_rules(kind).render)(view, &record, &mut status);
     }
+    status
 }
 
 fn connection(view: &AgentView, previous: &AgentStatus, context: RenderContext<'_>) -> ConnectionStatus {
@@ -150,43 +143,6 @@ fn health(health: &Health, record: &AgentRecord) -> HealthStatus {
 
 fn short_values(map: Option<&AttributeMap>) -> BTreeMap<String, String> {
     map.into_iter().flat_map(AttributeMap::pairs).map(|(key, value)| (key.into(), shorten(value, WORD_LIMIT))).collect()
-}
-
-fn remote_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus) -> Option<AgentRemoteConfig> {
-    let previous = previous.remote_config.clone().unwrap_or_default();
-    let offered = match view.fleet().map(|fleet| &fleet.offer) {
-        Some(FleetOfferView::Offer { remote_config, .. }) => remote_config.map(|hash| hash.to_string()),
-        // The agent keeps its configuration.
-        Some(FleetOfferView::NoRevision | FleetOfferView::TemplateFailed { .. }) | None => previous.offered,
-    };
-    let report = record.offers[OfferKind::RemoteConfig].report.as_deref();
-    let status = AgentRemoteConfig {
-        offered,
-        last_reported: report.filter(|report| !report.hash.is_empty()).map(|report| encoding::hex(&report.hash)),
-        status: report.map(|report| encoding::format_state(report.state)),
-        error: report.map(|report| shorten(&report.error, SHORT_ERROR_LIMIT)).unwrap_or_default(),
-        since: report.map(|report| Time(report.since)),
-        failed: failed_offer(record.offers[OfferKind::RemoteConfig].failed.as_deref(), report, previous.failed),
-    };
-    (status != AgentRemoteConfig::default()).then_some(status)
-}
-
-/// Returns the failed configuration or connection settings. They stay in the status until the agent applies exactly
-/// these, even across sessions.
-pub(super) fn failed_offer(
-    failed: Option<&FailedOffer>,
-    report: Option<&OfferReport>,
-    previous: Option<FailedConfigStatus>,
-) -> Option<FailedConfigStatus> {
-    if let Some(FailedOffer { hash, error, at }) = failed {
-        return Some(FailedConfigStatus {
-            hash: encoding::hex(hash),
-            error: shorten(error, SHORT_ERROR_LIMIT),
-            at: Time(*at),
-        });
-    }
-    let applied = report.filter(|report| report.state == OfferState::Applied);
-    previous.filter(|failed| applied.is_none_or(|report| encoding::hex(&report.hash) != failed.hash))
 }
 
 fn effective_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus) -> Option<EffectiveConfigStatus> {

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
-    agent_status::agent_view::AgentView,
+    agent_status::{agent_view::AgentView, offers::prerequisites},
     api::{
         agent::AgentStatus,
         condition::{ConditionStatus, ConditionType, find},
@@ -34,7 +34,7 @@ pub(super) fn revision(view: &AgentView, previous: &AgentStatus, now: Timestamp)
     // The status contains whole seconds. An agent that is down reports no start time.
     let started = view.record.health.as_ref().and_then(|health| health.started_at).map(Timestamp::as_second);
     let before = previous.health.as_ref().map(|health| health.started_at.as_ref().map(|time| time.0.as_second()));
-    let was_updating = was_false(ConditionType::ConfigApplied) || was_false(ConditionType::PackagesInstalled);
+    let was_updating = was_false(ConditionType::ConfigApplied) || prerequisites().any(|(_, it)| was_false(it));
     let has_restarted = before.is_some_and(|before| before < started);
     let is_requested = has_restarted && std::mem::take(&mut kept.expects_restart);
     if has_restarted && !was_updating {

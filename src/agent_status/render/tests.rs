@@ -1,7 +1,7 @@
 use jiff::ToSpan as _;
 use opamp::{
     capabilities::CapabilitySet,
-    offers::{OfferHash, OfferKind, OfferReport, OfferState, OfferStatus, PerKind},
+    offers::{FailedOffer, OfferHash, OfferKind, OfferReport, OfferState, OfferStatus, PerKind},
     reports::{ComponentsSummary, EffectiveConfigSummary, UnhealthyComponent},
     session::SessionEnd,
 };
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     agent_status::{
-        agent_view::{AssignmentView, ConnectionSettingsView, FleetView, UnmatchedCause},
+        agent_view::{AssignmentView, ConnectionSettingsView, FleetOfferView, FleetView, UnmatchedCause},
         from_status::record_from_status,
         merge_patch::difference,
     },

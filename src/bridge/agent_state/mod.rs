@@ -219,8 +219,7 @@ impl AgentState {
         let connection_settings = self.connection_settings.as_ref().and_then(|settings| settings.offer());
         let mut offer = self.assignment.offer(self.last_offered_revision());
         if let Some(prerequisites) = &self.prerequisites {
-            offer.packages.clone_from(&prerequisites.packages);
-            offer.remote_config.take_if(|_| prerequisites.view.config.is_some());
+            prerequisites.apply_to(&mut offer);
         }
         Offer { connection_settings, certificate_requests, ..offer }
     }

@@ -10,7 +10,7 @@ use crate::{
         agent_summary::Acceptance,
         agent_view::{
             AgentView, AssignmentView, ConnectionSettingsView, ConnectionView, FleetOfferView, FleetView,
-            IssuedCertificateView, LivenessView, PackagesView, PrerequisitesView, UnmatchedCause,
+            IssuedCertificateView, LivenessView, OfferConditionView, PrerequisitesView, UnmatchedCause,
         },
         encoding::hex,
     },
@@ -56,10 +56,10 @@ impl AgentState {
         })
     }
 
-    /// Returns the state of the prerequisites. While the assignment is about to change, the state of the packages stays.
+    /// Returns the state of the prerequisites. While the assignment is about to change, the status keeps them.
     fn prerequisites_view(&self) -> PrerequisitesView {
         if self.assignment.deadline().is_some() {
-            return PrerequisitesView { config: None, packages: PackagesView::Undetermined };
+            return PrerequisitesView::from_fn(|_| OfferConditionView::Undetermined);
         }
         self.prerequisites.as_ref().map(|it| it.view.clone()).unwrap_or_default()
     }

@@ -2,11 +2,13 @@
 //!
 //! A rollback reverses the order of packages and configuration, so that new files never run with an old executable.
 
+mod packages;
+
 use std::sync::Arc;
 
 use opamp::{
     messages::AgentCapabilities as Capability,
-    offers::{EncodedOffer, OfferHash, OfferKind, OfferState, packages::PackageSet},
+    offers::{EncodedOffer, Offer, OfferHash, OfferKind},
     reports::Attributes,
     session::Session,
 };
@@ -15,24 +17,27 @@ use super::inputs::AgentInputs;
 use crate::{
     agent_status::{
         agent_summary::AgentSummary,
-        agent_view::{PackagesView, PrerequisitesView},
+        agent_view::{OfferConditionView, PrerequisitesView},
         conditions::offer_result,
-        offers::packages::packages_installed,
     },
     api::{condition::ConditionStatus, reasons::AgentReason},
-    fleets::{
-        FleetEntry, LoadedRevision,
-        offers::packages::{PackagesError, package_set},
-    },
-    revisions::revision::SecretContent,
+    fleets::{FleetEntry, LoadedRevision},
 };
 
 /// What an agent gets besides its configuration, or instead of it.
 #[derive(Default)]
 pub struct OfferPrerequisites {
     /// The packages that the agent is offered now.
-    pub packages: Option<Arc<EncodedOffer>>,
+    packages: Option<Arc<EncodedOffer>>,
     pub view: PrerequisitesView,
+}
+
+impl OfferPrerequisites {
+    /// Adds the prerequisites to an offer, and removes a configuration that must wait.
+    pub fn apply_to(&self, offer: &mut Offer) {
+        offer.packages.clone_from(&self.packages);
+        offer.remote_config.take_if(|_| self.view[OfferKind::RemoteConfig] != OfferConditionView::Nothing);
+    }
 }
 
 /// An agent with the revision that it should run.
@@ -55,9 +60,9 @@ impl AssignedAgent<'_> {
         let result = config.map(|hash| offer_result(record, hash.as_bytes()).0);
         let is_needed = result.is_some_and(|result| result != AgentReason::Applied);
         let lacks_packages = match &packages {
-            PackagesView::Nothing => false,
-            PackagesView::Undetermined => true,
-            PackagesView::Known(reason, _) => reason.verdict() == ConditionStatus::False,
+            OfferConditionView::Nothing => false,
+            OfferConditionView::Undetermined => true,
+            OfferConditionView::Known(reason, _) => reason.verdict() == ConditionStatus::False,
         };
         let is_next = is_needed && (!lacks_packages || self.is_rolling_back());
         let mut config = is_next.then(|| self.missing_component()).flatten();
@@ -66,60 +71,25 @@ impl AssignedAgent<'_> {
             && !matches!(config, Some((AgentReason::ComponentMissing, _)));
         if lacks_packages && can_apply && self.is_rolling_back() {
             let message = "the agent gets the older packages after it has applied the older configuration";
-            (offer, packages) = (None, PackagesView::Known(AgentReason::WaitingForConfig, message.into()));
+            (offer, packages) = (None, OfferConditionView::Known(AgentReason::WaitingForConfig, message.into()));
         } else if lacks_packages && is_needed {
             let message = "the agent gets the configuration after it has installed its packages";
             config = Some((AgentReason::WaitingForPackages, message.into()));
         }
         let offer = offer.map(|offer| inputs.shared_offers.share(Arc::new(offer)));
-        OfferPrerequisites { packages: offer, view: PrerequisitesView { config, packages } }
-    }
-
-    fn packages(&self, inputs: &AgentInputs<'_>) -> (Option<EncodedOffer>, PackagesView) {
-        let record = self.session.record();
-        let may_send_secrets = inputs.fleets.policy().secrets == SecretContent::Offered;
-        let credentials = self.fleet.credentials.as_deref().filter(|_| may_send_secrets);
-        let (offer, (reason, message)) = match package_set(self.revision.packages(), self.attributes, credentials) {
-            Ok(None) => return (None, PackagesView::Nothing),
-            _ if !record.capabilities.has(Capability::AcceptsPackages) => {
-                (None, (AgentReason::PackagesUnsupported, "the agent does not accept packages".into()))
-            }
-            Err(error @ PackagesError::NoArtifact(_)) => (None, (AgentReason::NoArtifact, error.to_string())),
-            Err(error @ PackagesError::Header(..)) => (None, (AgentReason::InstallPending, error.to_string())),
-            Ok(Some(set)) if !record.capabilities.has(Capability::ReportsPackageStatuses) => {
-                (Some(set.offer), (AgentReason::PackagesUnsupported, "the agent does not report the result".into()))
-            }
-            Ok(Some(_))
-                if record.details.packages.is_none() && self.revision_in_status() == Some(&self.short_hash()) =>
-            {
-                return (None, PackagesView::Undetermined);
-            }
-            Ok(Some(set)) => {
-                let attempt = self.fleet.attempt_of(&self.short_hash()).map(|attempt| attempt.started_at);
-                let condition = packages_installed(&set, record, attempt);
-                (self.may_offer(&set).then_some(set.offer), condition)
-            }
-        };
-        (offer, PackagesView::Known(reason, message))
-    }
-
-    /// Returns false until the agent has reported its packages, because the set may have failed before this process
-    /// started. Also returns false if a failed upgrade has left the agent with this set: opamp-go would not answer.
-    fn may_offer(&self, set: &PackageSet) -> bool {
-        let record = self.session.record();
-        let state = record.offers[OfferKind::Packages].report.as_ref().map(|report| report.state);
-        record
-            .details
-            .packages
-            .as_ref()
-            .is_some_and(|reports| state != Some(OfferState::Failed) || !set.is_installed(reports))
+        let config = config.map(|(reason, message)| OfferConditionView::Known(reason, message)).unwrap_or_default();
+        let view =
+            PrerequisitesView::default().with(OfferKind::RemoteConfig, config).with(OfferKind::Packages, packages);
+        OfferPrerequisites { packages: offer, view }
     }
 
     /// Returns whether the agent comes from a newer revision. Once the status shows the older revision, the reason
     /// `WaitingForConfig` preserves this for all replicas.
     fn is_rolling_back(&self) -> bool {
         let (Some(from), to) = (self.revision_in_status(), self.short_hash()) else { return false };
-        let is_waiting = self.object.is_some_and(|object| object.packages == Some(AgentReason::WaitingForConfig));
+        let is_waiting = self
+            .object
+            .is_some_and(|object| object.prerequisites[OfferKind::Packages] == Some(AgentReason::WaitingForConfig));
         if from == to { is_waiting } else { self.fleet.is_rollback(from, &to) }
     }
 

@@ -26,8 +26,9 @@ use crate::{
     },
     revisions::{
         credentials::{Credential, Credentials},
+        packages::RevisionPackage,
         references::SourceReference,
-        revision::{ContentOrigin, Revision, RevisionPackage},
+        revision::{ContentOrigin, Revision},
     },
 };
 
@@ -281,7 +282,7 @@ async fn removal_of_a_package_is_pending_until_the_agent_answers() {
     let replica = Replica::alone(edge(&["1"]));
     let mut installer = Installer::up_to_date(&replica).await;
     let edge = edge(&["1"]).remove(0);
-    let packages = edge.revisions().next().unwrap().packages()[..1].to_vec();
+    let packages = edge.revisions().next().unwrap().without_files().packages[..1].to_vec();
     replica.publish(vec![edge.giving_revision(Revision { packages, ..Revision::default() })]);
     assert!(installer.condition(&replica).await.starts_with("InstallPending"));
     let offer = only_packages(installer.socket.pushed().remove(0));

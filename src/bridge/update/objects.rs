@@ -65,7 +65,7 @@ impl AgentUpdate<'_> {
         if let Some(revision) = object.revision.as_ref().filter(|it| Some((&it.fleet_uid, it.epoch)) != before)
             && let Some(attempt) = self.state.fleet().and_then(|fleet| fleet.attempt_of(&revision.hash))
         {
-            // Include a configuration that still waits for its packages.
+            // Include a configuration that still waits for its prerequisites.
             let remote_config = self.state.assignment.offer(Some(revision)).remote_config;
             let (started_at, offer) = (attempt.started_at, Offer { remote_config, ..self.state.offer() });
             self.needs_push |= self.state.session.reoffer_failed_before(started_at, &offer);

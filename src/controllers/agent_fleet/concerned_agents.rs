@@ -8,10 +8,7 @@ use opamp::{InstanceUid, offers::OfferHash, text::shorten};
 use crate::{
     agent_status::agent_summary::{AgentSummary, FAILURE_LIMIT, InternedAttributes},
     api::rollout::RolloutStatus,
-    fleets::{
-        Bucket, LoadedRevision,
-        offers::{packages::has_new_packages, remote_config::OfferResult},
-    },
+    fleets::{Bucket, LoadedRevision, offers::remote_config::OfferResult},
     revisions::revision::SecretContent,
 };
 
@@ -68,10 +65,9 @@ impl RevisionComparison {
             let files = known.remove(&agent.uid).filter(|files| files.attributes == agent.attributes);
             let files = files.unwrap_or_else(|| self.compare_files(agent));
             let gets_files = agent.accepts_remote_config && files.is_changed;
-            let current = self.current.as_ref().map(|current| current.packages()).unwrap_or_default();
-            let gets_packages = agent.accepts_packages
-                && has_new_packages(current, self.update.packages(), |key| agent.attributes.get(key));
-            if gets_files || gets_packages || sections.iter().any(|section| agent.capabilities.has(*section)) {
+            let (current, next) = (self.current.as_ref().map(|it| it.without_files()), self.update.without_files());
+            let gets_more = next.has_new_prerequisites(current, agent.capabilities, |key| agent.attributes.get(key));
+            if gets_files || gets_more || sections.iter().any(|section| agent.capabilities.has(*section)) {
                 let (bucket, error) = (Bucket::of(&agent.uid, fleet_uid, &update), files.error.clone());
                 concerned.push(ConcernedAgent {
                     agent: Arc::clone(agent),

@@ -9,10 +9,10 @@ use crate::{
     api::agent_fleet::AgentFleet,
     revisions::{
         compile::not_ready_message,
-        connection_settings::{RevisionConnectionSettings, SourceReference},
+        connection_settings::SourceReference,
         credentials::{Credentials, credentials_secret_name},
         references::ResolvedReferences,
-        revision::RevisionPackage,
+        revision::Revision,
         validation::credentials::{credentials_to_store, validate},
     },
 };
@@ -47,15 +47,13 @@ pub enum CredentialsSecretChange {
     Blocked(String),
 }
 
-/// The connection settings of a fleet, and the values that they refer to.
+/// The revisions of a fleet, and the values that they refer to.
 #[derive(Debug)]
 pub struct ObservedCredentials<'a> {
-    /// The settings of the revision that the fleet must offer.
-    pub target: Option<&'a RevisionConnectionSettings>,
-    /// The settings of the revisions that the fleet offers now.
-    pub served: &'a [&'a RevisionConnectionSettings],
-    /// The packages of all these revisions.
-    pub packages: &'a [&'a RevisionPackage],
+    /// The revision that the fleet must offer.
+    pub target: Option<&'a Revision>,
+    /// The revisions that the fleet offers now.
+    pub served: &'a [&'a Revision],
     /// Whether [`Self::served`] is complete. Otherwise, this replica has not loaded every revision that the fleet's
     /// status names.
     pub is_complete: bool,
@@ -78,7 +76,7 @@ pub struct CredentialsPlan {
 /// No value is removed until all offered revisions are known.
 #[must_use]
 pub fn plan(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> CredentialsPlan {
-    let not_ready = observed.target.and_then(|settings| {
+    let not_ready = observed.target.and_then(|target| target.opamp.as_ref()).and_then(|settings| {
         let faults = validate(settings, observed.found);
         faults.first().map(|(_, why)| not_ready_message(&settings.name, why))
     });
@@ -87,11 +85,7 @@ pub fn plan(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> Credentia
 
 fn change(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> CredentialsSecretChange {
     let uid = fleet.metadata.uid.as_deref().unwrap_or_default();
-    let all = || {
-        let settings = observed.served.iter().copied().chain(observed.target);
-        let of_packages = observed.packages.iter().flat_map(|package| package.credential_uses());
-        settings.flat_map(RevisionConnectionSettings::credential_uses).chain(of_packages)
-    };
+    let all = || observed.served.iter().copied().chain(observed.target).flat_map(Revision::credential_uses);
     let references: BTreeSet<SourceReference> = all().flat_map(|it| it.references()).collect();
     let previous = match observed.stored {
         StoredCredentials::Missing => None,
@@ -142,11 +136,11 @@ mod tests {
     }
 
     /// Returns settings with a header from the Secret with this name.
-    fn settings(secret: &str) -> RevisionConnectionSettings {
+    fn settings(secret: &str) -> Revision {
         let header = json!({"name": "Authorization", "valueFrom": {"secretKeyRef": {"name": secret, "key": "header"}}});
         let spec = json!({"endpoint": "wss://a", "headers": [header]});
-        to_revision_settings(secret, &serde_json::from_value(json!({"opamp": spec})).expect("a spec"))
-            .expect("settings")
+        let settings = to_revision_settings(secret, &serde_json::from_value(json!({"opamp": spec})).expect("a spec"));
+        Revision { opamp: Some(settings.expect("settings")), ..Revision::default() }
     }
 
     fn header(secret: &str) -> SourceReference {
@@ -194,18 +188,11 @@ mod tests {
     const PARTIAL: bool = false;
 
     /// The target, the served settings, whether these are complete, the found values, and the stored values.
-    type Case<'a> = (
-        Option<&'a RevisionConnectionSettings>,
-        &'a [&'a RevisionConnectionSettings],
-        bool,
-        &'a Values<'a>,
-        StoredCredentials,
-    );
+    type Case<'a> = (Option<&'a Revision>, &'a [&'a Revision], bool, &'a Values<'a>, StoredCredentials);
 
     fn after_plan((target, served, is_complete, values, stored): Case<'_>) -> Result<AfterPlan, &'static str> {
         let found = found(values);
-        let observed =
-            ObservedCredentials { target, served, packages: &[], is_complete, found: &found, stored: &stored };
+        let observed = ObservedCredentials { target, served, is_complete, found: &found, stored: &stored };
         after(&plan(&fleet(), &observed).change)
     }
 
@@ -252,14 +239,8 @@ mod tests {
     fn credentials_secret_update_contains_the_observed_resource_version() {
         let new = settings("new");
         let (found, stored) = (found(&[("new", "2")]), stored(&[("new", "1")]));
-        let known = ObservedCredentials {
-            target: Some(&new),
-            served: &[],
-            packages: &[],
-            is_complete: true,
-            found: &found,
-            stored: &stored,
-        };
+        let known =
+            ObservedCredentials { target: Some(&new), served: &[], is_complete: true, found: &found, stored: &stored };
         let CredentialsSecretChange::Write(secret) = plan(&fleet(), &known).change else { panic!("it was rotated") };
         assert_eq!(
             (secret.name_any().as_str(), secret.resource_version().as_deref()),
@@ -276,7 +257,6 @@ mod tests {
             (ResolvedReferences::new(), Some("ConnectionSettings new: header ")),
         ] {
             let known = ObservedCredentials {
-                packages: &[],
                 target: Some(&new),
                 served: &[],
                 is_complete: true,

@@ -8,10 +8,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::{
-    agent_status::agent_summary::{AgentSummary, ConditionSummary, OfferProgress},
+    agent_status::{
+        agent_summary::{AgentSummary, ConditionSummary, OfferProgress},
+        offers::{prerequisites, status_rules},
+    },
     api::{
         agent_fleet::{AgentCounts, AgentFailure},
-        agent_package::PackageCounts,
         condition::ConditionStatus,
         reasons::AgentReason,
     },
@@ -55,12 +57,13 @@ impl FleetCounters {
             *counts.pending_approval.get_or_insert_default() += 1;
             return;
         }
-        if let Some(reason) = agent.packages {
-            *package_counter(counts.packages.get_or_insert_default(), reason) += 1;
+        for (kind, reason) in prerequisites().filter_map(|(kind, _)| Some((kind, agent.prerequisites[kind]?))) {
+            (status_rules(kind).count)(counts, reason);
         }
         counts.unsupported += i64::from(!agent.accepts_remote_config);
+        let accepts_prerequisite = prerequisites().any(|(kind, _)| kind.is_accepted_with(agent.capabilities));
         let takes_settings = agent.accepts_connection_settings || is_offered_settings(agent);
-        if !agent.accepts_remote_config && !takes_settings && !agent.accepts_packages {
+        if !agent.accepts_remote_config && !takes_settings && !accepts_prerequisite {
             return;
         }
         let reported = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == *fleet_uid);
@@ -80,29 +83,19 @@ impl FleetCounters {
 }
 
 fn runs_its_revision(agent: &AgentSummary) -> bool {
-    match agent.packages.map(AgentReason::verdict) {
-        Some(ConditionStatus::False) => false,
-        Some(ConditionStatus::True) if !agent.accepts_remote_config => true,
-        Some(ConditionStatus::Unknown) | None if !agent.accepts_remote_config => {
-            is_offered_settings(agent) && agent.progress == OfferProgress::Applied
-        }
-        Some(ConditionStatus::True | ConditionStatus::Unknown) | None => is_true(agent.config_applied.as_ref()),
+    let has =
+        |status| prerequisites().any(|(kind, _)| agent.prerequisites[kind].map(AgentReason::verdict) == Some(status));
+    if has(ConditionStatus::False) {
+        false
+    } else if agent.accepts_remote_config {
+        is_true(agent.config_applied.as_ref())
+    } else {
+        has(ConditionStatus::True) || is_offered_settings(agent) && agent.progress == OfferProgress::Applied
     }
 }
 
 fn is_offered_settings(agent: &AgentSummary) -> bool {
     agent.connection_settings.as_ref().is_some_and(|settings| settings.offered.is_some())
-}
-
-fn package_counter(counts: &mut PackageCounts, reason: AgentReason) -> &mut i64 {
-    match (reason.verdict(), reason) {
-        (ConditionStatus::True, _) => &mut counts.installed,
-        (ConditionStatus::Unknown, _) => &mut counts.unsupported,
-        (ConditionStatus::False, AgentReason::InstallFailed | AgentReason::NoArtifact) => &mut counts.install_failed,
-        (ConditionStatus::False, AgentReason::Downloading) => &mut counts.downloading,
-        (ConditionStatus::False, AgentReason::Installing) => &mut counts.installing,
-        (ConditionStatus::False, _) => &mut counts.install_pending,
-    }
 }
 
 /// Adds an example to `status.failures`, unless the list is full.

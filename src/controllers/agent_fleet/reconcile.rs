@@ -29,11 +29,11 @@ use crate::{
     fleets::{LoadedRevision, fleet::RevisionReferences},
     kubernetes::{ObjectKey, RequestError},
     revisions::{
-        compile::{CompilationResult, NamedInputs, compile},
+        compile::{CompilationResult, compile},
         connection_settings::RevisionConnectionSettings,
         credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
         references::{SourceKind, UnresolvedReference},
-        revision::{Revision, RevisionPackage},
+        revision::Revision,
         revision_secret::revision_secret_name,
     },
 };
@@ -73,11 +73,7 @@ fn update_members(context: Arc<LeaderContext>) -> impl Stream<Item = Vec<ObjectK
 
 async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> ReconcileResult {
     let mut inputs = InputSnapshot::new(&*fleet, &context.sources);
-    let named = NamedInputs {
-        remote_configs: inputs.add_named(&fleet, &context.remote_configs.store),
-        connection_settings: inputs.add_named(&fleet, &context.connection_settings.store),
-        packages: inputs.add_named(&fleet, &context.packages.store),
-    };
+    let named = (context.named_inputs)(&fleet, &mut inputs);
     let offer = observe_offer(&fleet, &mut inputs, &context.replica);
     let (spec, secrets, commit) = (fleet.spec.clone(), context.replica.policy.secrets, next_commit(&fleet, &named));
     let revision =
@@ -158,10 +154,7 @@ fn observe_offer(fleet: &AgentFleet, inputs: &mut InputSnapshot, replica: &Conte
     let (fleets, uid) = (replica.fleet_cache.load(), fleet.uid().unwrap_or_default());
     let entry = fleets.fleet(&inputs.object.namespace, &inputs.object.name);
     let revisions: Vec<_> = entry.iter().flat_map(|entry| entry.revisions()).cloned().collect();
-    let of_settings = revisions.iter().filter_map(|it| it.settings()).flat_map(|settings| settings.references());
-    for reference in
-        of_settings.chain(revisions.iter().flat_map(|it| it.packages()).flat_map(RevisionPackage::references))
-    {
+    for reference in revisions.iter().flat_map(|it| it.without_files().references()) {
         inputs.track(reference.kind, &reference.name);
     }
     let mut is_complete = true;
@@ -196,21 +189,9 @@ async fn plan_credentials(
     offer: &ObservedOffer,
     inputs: &InputSnapshot,
 ) -> Result<CredentialsPlan, RequestError> {
-    let target = revision.as_ref().ok().and_then(|compiled| compiled.settings.as_ref());
-    let served: &Vec<_> = &offer.revisions.iter().filter_map(|it| it.settings()).map(AsRef::as_ref).collect();
-    let packages: &Vec<_> = &offer
-        .revisions
-        .iter()
-        .flat_map(|it| it.packages())
-        .chain(revision.iter().flat_map(|it| &it.packages))
-        .collect();
-    let references = served
-        .iter()
-        .copied()
-        .chain(target)
-        .flat_map(RevisionConnectionSettings::references)
-        .chain(packages.iter().flat_map(|it| it.references()))
-        .collect();
+    let target = revision.as_ref().ok().map(|compiled| &compiled.without_files);
+    let served: &Vec<_> = &offer.revisions.iter().map(|it| it.without_files()).collect();
+    let references = served.iter().copied().chain(target).flat_map(Revision::references).collect();
     let (uid, found) = (fleet.uid().unwrap_or_default(), &inputs.resolve(&references).await?);
     let stored = &match inputs.content(SourceKind::Secret, &credentials_secret_name(&uid)).await? {
         Ok(content) if content.secret_type.as_deref() == Some(CREDENTIALS_TYPE) => StoredCredentials::Known {
@@ -225,10 +206,7 @@ async fn plan_credentials(
             return Ok(CredentialsPlan { change: CredentialsSecretChange::Nothing, not_ready });
         }
     };
-    Ok(credentials::plan(
-        fleet,
-        &ObservedCredentials { target, served, packages, is_complete: offer.is_complete, found, stored },
-    ))
+    Ok(credentials::plan(fleet, &ObservedCredentials { target, served, is_complete: offer.is_complete, found, stored }))
 }
 
 fn enrollment_faults(
@@ -237,7 +215,7 @@ fn enrollment_faults(
     offer: &ObservedOffer,
     context: &LeaderContext,
 ) -> Vec<(FleetReason, String)> {
-    let (key, target) = (ObjectKey::of(fleet), revision.iter().filter_map(|compiled| compiled.settings.as_ref()));
+    let (key, target) = (ObjectKey::of(fleet), revision.iter().filter_map(|it| it.without_files.opamp.as_ref()));
     let mut settings = offer.revisions.iter().filter_map(|it| it.settings()).map(AsRef::as_ref).chain(target);
     let needs_issuer = settings.any(RevisionConnectionSettings::issues_certificates);
     let issuer = issuer_fault(&key, &context.replica.certificates.faults.borrow()).filter(|_| needs_issuer);

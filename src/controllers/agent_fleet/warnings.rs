@@ -17,7 +17,7 @@ const TOKEN_EXPIRES: &str = "agents have only ServiceAccount tokens, and a super
 /// Returns `status.warnings` of a fleet with this revision.
 pub fn warnings(fleet: &AgentFleet, compiled: &Compiled) -> Vec<String> {
     let of_files = compiled.warnings.iter().map(|it| format!("RemoteConfig {}, {}", it.remote_config, it.message));
-    let issues = compiled.settings.as_ref().is_some_and(RevisionConnectionSettings::issues_certificates);
+    let issues = compiled.without_files.opamp.as_ref().is_some_and(RevisionConnectionSettings::issues_certificates);
     let of_tokens = (!issues && enrolls_only_service_accounts(&fleet.spec.enrollment)).then(|| TOKEN_EXPIRES.into());
     of_files.chain(of_tokens).take(MAX_WARNINGS).collect()
 }

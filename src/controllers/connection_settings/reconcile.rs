@@ -11,17 +11,27 @@ use crate::{
     controllers::{
         context::LeaderContext,
         inputs::InputSnapshot,
-        runtime::{RESYNC_INTERVAL, ReconcileResult},
+        runtime::{RESYNC_INTERVAL, ReconcileResult, ReconciledObjects},
     },
-    revisions::{connection_settings::to_revision_settings, validation::credentials::validate},
+    revisions::{
+        connection_settings::to_revision_settings,
+        validation::credentials::{CredentialFaults, validate},
+    },
 };
 
+type ReconciledSettings = ReconciledObjects<ConnectionSettings, CredentialFaults>;
+
 /// Runs the controller until the future is dropped.
-pub async fn run(context: &Arc<LeaderContext>) {
-    context.connection_settings.run(context.fleets.named_objects::<ConnectionSettings>(), reconcile, context).await;
+pub async fn run(all: Arc<ReconciledSettings>, context: &Arc<LeaderContext>) {
+    let reconcile = |object, context| reconcile(object, Arc::clone(&all), context);
+    all.run(context.fleets.named_objects::<ConnectionSettings>(), reconcile, context).await;
 }
 
-async fn reconcile(settings: Arc<ConnectionSettings>, context: Arc<LeaderContext>) -> ReconcileResult {
+async fn reconcile(
+    settings: Arc<ConnectionSettings>,
+    all: Arc<ReconciledSettings>,
+    context: Arc<LeaderContext>,
+) -> ReconcileResult {
     let mut inputs = InputSnapshot::new(&*settings, &context.sources);
     inputs.add_references(&*settings);
     let fleets = inputs.track_fleets::<ConnectionSettings>(&context.fleets.store);
@@ -30,12 +40,12 @@ async fn reconcile(settings: Arc<ConnectionSettings>, context: Arc<LeaderContext
         Ok(converted) => validate(&converted, references),
         Err(incomplete) => vec![(ConnectionSettingsReason::InvalidReference, incomplete)],
     };
-    let faults = context.connection_settings.compute(&inputs, find_faults).await?;
+    let faults = all.compute(&inputs, find_faults).await?;
     // Otherwise, tools could read that the settings were observed while a fleet is still ready with the previous ones.
     if fleets.iter().any(|fleet| context.fleets.reported(fleet, &inputs.versions).is_none()) {
         return Ok(Action::requeue(RESYNC_INTERVAL));
     }
     let fleets: Vec<String> = fleets.iter().map(|fleet| fleet.name_any()).collect();
     let update = plan(&settings, &faults, &fleets, Timestamp::now());
-    context.connection_settings.apply(&settings, update, &context.replica).await
+    all.apply(&settings, update, &context.replica).await
 }

@@ -12,27 +12,34 @@ use crate::{
         agent_fleet::rollout::readiness::RolloutVerdict,
         context::LeaderContext,
         inputs::InputSnapshot,
-        runtime::{RESYNC_INTERVAL, ReconcileResult},
+        runtime::{RESYNC_INTERVAL, ReconcileResult, ReconciledObjects},
     },
     revisions::inspect,
 };
 
+type ReconciledConfigs = ReconciledObjects<RemoteConfig, InspectionSummary>;
+
 /// Runs the controller until the future is dropped.
-pub async fn run(context: &Arc<LeaderContext>) {
-    context.remote_configs.run(context.fleets.named_objects::<RemoteConfig>(), reconcile, context).await;
+pub async fn run(all: Arc<ReconciledConfigs>, context: &Arc<LeaderContext>) {
+    let reconcile = |object, context| reconcile(object, Arc::clone(&all), context);
+    all.run(context.fleets.named_objects::<RemoteConfig>(), reconcile, context).await;
 }
 
-async fn reconcile(remote_config: Arc<RemoteConfig>, context: Arc<LeaderContext>) -> ReconcileResult {
+async fn reconcile(
+    remote_config: Arc<RemoteConfig>,
+    all: Arc<ReconciledConfigs>,
+    context: Arc<LeaderContext>,
+) -> ReconcileResult {
     let mut inputs = InputSnapshot::new(&*remote_config, &context.sources);
     inputs.add_references(&*remote_config);
     let fleets = inputs.track_fleets::<RemoteConfig>(&context.fleets.store);
     let object = Arc::clone(&remote_config);
     let summarise = move |references: &_| InspectionSummary::of(&inspect(&object.spec, references));
-    let summary = context.remote_configs.compute(&inputs, summarise).await?;
+    let summary = all.compute(&inputs, summarise).await?;
     let fleets: Option<Vec<_>> = fleets.iter().map(|fleet| observe_fleet(fleet, &inputs, &context)).collect();
     let Some(fleets) = fleets else { return Ok(Action::requeue(RESYNC_INTERVAL)) };
     let update = plan(&remote_config, &summary, &fleets, Timestamp::now());
-    context.remote_configs.apply(&remote_config, update, &context.replica).await
+    all.apply(&remote_config, update, &context.replica).await
 }
 
 /// Returns `None` until the status of the fleet reflects the current files. Otherwise, users could read that the

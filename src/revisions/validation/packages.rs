@@ -1,5 +1,4 @@
-//! The packages of a fleet, as stored in a revision. Like connection settings, they contain only references to the
-//! header values from Secrets.
+//! Validates the packages of a fleet, and the values that they refer to.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,15 +9,17 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use kube::ResourceExt as _;
 
-use crate::api::{
-    agent_package::{AgentPackage, AgentPackageSpec, AgentPackageType, PackageArtifact, PackageReference},
-    reasons::{FleetReason, PackageReason},
-};
-use crate::revisions::{
-    connection_settings::{CredentialUse, RevisionHeader, SourceReference, headers},
-    references::{ResolvedReferences, lookup},
-    revision::{RevisionArtifact, RevisionPackage},
-    validation::credentials::validate_use,
+use super::credentials::validate_use;
+use crate::{
+    api::{
+        agent_package::{AgentPackage, AgentPackageSpec, AgentPackageType, PackageArtifact, PackageReference},
+        reasons::{FleetReason, PackageReason},
+    },
+    revisions::{
+        connection_settings::{SourceReference, headers},
+        packages::{RevisionArtifact, RevisionPackage},
+        references::{ResolvedReferences, lookup},
+    },
 };
 
 /// Why a package is invalid, as the reason and message of a condition.
@@ -39,16 +40,6 @@ impl RevisionPackage {
             version: version.clone(),
             artifacts: artifacts.collect::<Result<_, _>>()?,
         })
-    }
-
-    /// Returns the headers whose values are in Secrets.
-    pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
-        self.artifacts.iter().flat_map(|artifact| &artifact.headers).filter_map(RevisionHeader::credential_use)
-    }
-
-    /// Returns the references to the values of these headers.
-    pub fn references(&self) -> impl Iterator<Item = SourceReference> {
-        self.credential_uses().flat_map(|it| it.references())
     }
 
     /// Returns why a fleet cannot have both packages (PKG-03).

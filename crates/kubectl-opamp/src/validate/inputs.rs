@@ -8,18 +8,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use kube::{Resource, ResourceExt as _};
 use opamp_operator::{
-    api::{
-        agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings, freeze::Freeze,
-        remote_config::RemoteConfig,
-    },
+    api::{agent_fleet::AgentFleet, freeze::Freeze},
     revisions::{
-        compile::{FleetInput, NamedInputs, compile},
-        connection_settings::to_revision_settings,
+        compile::{FleetInput, InputSource, NamedInputs, compile},
         credentials::Credential,
-        inspect,
         references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference},
-        revision::{RevisionPackage, SecretContent},
-        validation::credentials,
+        revision::SecretContent,
     },
 };
 use serde::de::DeserializeOwned;
@@ -33,11 +27,7 @@ use super::{
 /// Checks the objects that fleets can name. Returns them, and the values that they refer to.
 pub(crate) fn read(manifests: &mut [Manifest<'_>]) -> (NamedInputs, ResolvedReferences) {
     let mut references = ResolvedReferences::new();
-    let named = NamedInputs {
-        remote_configs: check_kind(manifests, &mut references, check_files),
-        connection_settings: check_kind(manifests, &mut references, check_settings),
-        packages: check_kind(manifests, &mut references, check_package),
-    };
+    let named = NamedInputs::read(&mut CheckedManifests { manifests, references: &mut references });
     (named, references)
 }
 
@@ -73,30 +63,37 @@ pub(crate) fn check(manifests: &mut [Manifest<'_>]) {
     }
 }
 
-/// Checks all objects of a kind, and returns them by name. Adds their references to `references`.
-fn check_kind<K: DeserializeOwned + FleetInput + Resource<DynamicType = ()>>(
-    manifests: &mut [Manifest<'_>],
-    references: &mut ResolvedReferences,
-    check: fn(&K, &ResolvedReferences, &mut Manifest<'_>),
-) -> BTreeMap<String, Arc<K>> {
-    let mut objects = BTreeMap::new();
-    for index in 0..manifests.len() {
-        let Some(object) = decode::<K>(&mut manifests[index]) else { continue };
-        let found: ResolvedReferences =
-            object.references().into_iter().map(|it| (it.clone(), resolve(&it, manifests))).collect();
-        let manifest = &mut manifests[index];
-        for reference in missing(&found) {
-            manifest.add(
-                Warning,
-                manifest.line("spec"),
-                &format!("{reference} is not in the files, and was not checked"),
-            );
+/// Checks each object that it provides, and collects the references.
+struct CheckedManifests<'a, 'b> {
+    manifests: &'a mut [Manifest<'b>],
+    references: &'a mut ResolvedReferences,
+}
+
+impl InputSource for CheckedManifests<'_, '_> {
+    fn objects<K: FleetInput>(&mut self) -> BTreeMap<String, Arc<K>> {
+        let Self { manifests, references } = self;
+        let mut objects = BTreeMap::new();
+        for index in 0..manifests.len() {
+            let Some(object) = decode::<K>(&mut manifests[index]) else { continue };
+            let found: ResolvedReferences =
+                object.references().into_iter().map(|it| (it.clone(), resolve(&it, manifests))).collect();
+            let manifest = &mut manifests[index];
+            for reference in missing(&found) {
+                manifest.add(
+                    Warning,
+                    manifest.line("spec"),
+                    &format!("{reference} is not in the files, and was not checked"),
+                );
+            }
+            let is_about_placeholder = |fault: &String| missing(&found).any(|it| fault.contains(&format!("{it} ")));
+            for fault in object.faults(&with_placeholders(&found)).iter().filter(|fault| !is_about_placeholder(fault)) {
+                report(fault, manifest);
+            }
+            references.extend(found);
+            objects.insert(object.name_any(), Arc::new(object));
         }
-        check(&object, &found, manifest);
-        references.extend(found);
-        objects.insert(object.name_any(), Arc::new(object));
+        objects
     }
-    objects
 }
 
 /// Returns the object if it has this kind and the API server would accept it.
@@ -137,32 +134,13 @@ pub(crate) fn with_placeholders(references: &ResolvedReferences) -> ResolvedRefe
     completed
 }
 
-fn check_package(package: &AgentPackage, references: &ResolvedReferences, manifest: &mut Manifest<'_>) {
-    if let Err((_, message)) = RevisionPackage::new(package, &with_placeholders(references)) {
-        manifest.reject("spec", &message);
-    }
-}
-
-fn check_files(config: &RemoteConfig, references: &ResolvedReferences, manifest: &mut Manifest<'_>) {
-    for (_, message) in inspect(&config.spec, &with_placeholders(references)).findings() {
-        let line = config.spec.files.iter().enumerate().find_map(|(index, file)| {
-            let fault = message.strip_prefix(&format!("file {:?}: ", file.name))?;
-            let offset = fault.strip_prefix("line ").and_then(|rest| rest.split([',', ':']).next()?.parse().ok());
-            Some(manifest.line_within(&format!("spec.files[{index}].body"), offset.unwrap_or_default()))
-        });
-        manifest.add(Error, line.unwrap_or_else(|| manifest.line("spec")), message);
-    }
-}
-
-fn check_settings(settings: &ConnectionSettings, references: &ResolvedReferences, manifest: &mut Manifest<'_>) {
-    match to_revision_settings(&settings.name_any(), &settings.spec) {
-        Ok(settings) => {
-            for (_, message) in credentials::validate(&settings, references) {
-                if !missing(references).any(|it| message.ends_with(&UnresolvedReference::Object.describe(it))) {
-                    manifest.reject("spec", &message);
-                }
-            }
-        }
-        Err(incomplete) => manifest.reject("spec", &incomplete),
-    }
+/// Reports a fault at the spec, or at its line in one of the object's files.
+fn report(message: &str, manifest: &mut Manifest<'_>) {
+    let Some(files) = manifest.object["spec"]["files"].as_array() else { return manifest.reject("spec", message) };
+    let line = files.iter().enumerate().find_map(|(index, file)| {
+        let fault = message.strip_prefix(&format!("file {:?}: ", file["name"].as_str().unwrap_or_default()))?;
+        let offset = fault.strip_prefix("line ").and_then(|rest| rest.split([',', ':']).next()?.parse().ok());
+        Some(manifest.line_within(&format!("spec.files[{index}].body"), offset.unwrap_or_default()))
+    });
+    manifest.add(Error, line.unwrap_or_else(|| manifest.line("spec")), message);
 }

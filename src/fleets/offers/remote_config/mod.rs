@@ -24,9 +24,7 @@ use crate::{
     },
     revisions::{
         connection_settings::RevisionConnectionSettings,
-        revision::{
-            MAX_ENTRIES, Revision, RevisionEntry, RevisionFile, RevisionHash, RevisionPackage, SecretContent, quoting,
-        },
+        revision::{MAX_ENTRIES, Revision, RevisionEntry, RevisionFile, RevisionHash, SecretContent, quoting},
         secret_redactor::SecretRedactor,
         template::{Template, TemplateError, agent_value},
         validation::collector_config::RequiredComponent,
@@ -64,7 +62,7 @@ pub struct LoadedRevision {
     hash: RevisionHash,
     entries: Vec<LoadedEntry>,
     settings: Option<Arc<RevisionConnectionSettings>>,
-    packages: Vec<RevisionPackage>,
+    without_files: Revision,
     secrets: SecretRedactor,
     offers: OfferCache,
 }
@@ -102,8 +100,8 @@ impl LoadedRevision {
         Self {
             hash,
             entries: revision.entries.into_iter().map(LoadedEntry::new).collect(),
-            settings: revision.opamp.map(Arc::new),
-            packages: revision.packages,
+            settings: revision.opamp.clone().map(Arc::new),
+            without_files: Revision { entries: Vec::new(), ..revision },
             secrets,
             offers: OfferCache::default(),
         }
@@ -121,10 +119,10 @@ impl LoadedRevision {
         self.settings.as_ref()
     }
 
-    /// Returns the packages. Without any, agents keep the packages that they have.
+    /// Returns all parts of the revision except its files.
     #[must_use]
-    pub fn packages(&self) -> &[RevisionPackage] {
-        &self.packages
+    pub fn without_files(&self) -> &Revision {
+        &self.without_files
     }
 
     /// Returns the components that the collector configurations of one agent need.
