@@ -25,3 +25,6 @@ pub use fleet::{AnonymousNamespaces, EnrollingClient, FleetEntry, Policy};
 pub use fleet_watch::{FleetCache, FleetWatcher};
 pub use offers::remote_config::LoadedRevision;
 pub use partition::{Bucket, Threshold};
+
+#[cfg(test)]
+pub(crate) use self::assignment::tests::fleet as test_fleet;

@@ -39,8 +39,8 @@ pub trait ReadinessReason: Copy {
     fn readiness(self) -> ResourceReadiness;
 }
 
-macro_rules! readiness_reasons {
-    ($(#[$about:meta])* $name:ident { $( $(#[doc = $meaning:literal])+ $reason:ident is $readiness:ident => $remedy:literal, )+ }) => {
+macro_rules! reasons {
+    ($(#[$about:meta])* $name:ident { $( $(#[doc = $meaning:literal])+ $reason:ident => $remedy:literal, )+ }) => {
         $(#[$about])*
         #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
         pub enum $name { $( $(#[doc = $meaning])+ $reason, )+ }
@@ -48,17 +48,22 @@ macro_rules! readiness_reasons {
         impl $name {
             /// All reasons in the order of their declaration.
             pub const ALL: &'static [Self] = &[$( Self::$reason ),+];
+            const DECLARATIONS: &'static [ReasonDeclaration] = &[$( ReasonDeclaration {
+                name: stringify!($reason),
+                meaning: concat!($( $meaning ),+).trim_ascii(),
+                remedy: $remedy,
+            } ),+];
         }
+    };
+}
+
+macro_rules! readiness_reasons {
+    ($(#[$about:meta])* $name:ident { $( $(#[doc = $meaning:literal])+ $reason:ident is $readiness:ident => $remedy:literal, )+ }) => {
+        reasons! { $(#[$about])* $name { $( $(#[doc = $meaning])+ $reason => $remedy, )+ } }
 
         impl ReadinessReason for $name {
             fn declaration(self) -> ReasonDeclaration {
-                match self {
-                    $( Self::$reason => ReasonDeclaration {
-                        name: stringify!($reason),
-                        meaning: concat!($( $meaning ),+).trim_ascii(),
-                        remedy: $remedy,
-                    }, )+
-                }
+                Self::DECLARATIONS[self as usize]
             }
 
             fn readiness(self) -> ResourceReadiness {
@@ -256,24 +261,13 @@ pub fn readiness_conditions<R: ReadinessReason>(reasons: &[(R, String)]) -> Vec<
 
 macro_rules! agent_reasons {
     ($(#[$about:meta])* $name:ident { $( $(#[doc = $meaning:literal])+ $reason:ident is $condition:ident $verdict:ident => $remedy:literal, )+ }) => {
-        $(#[$about])*
-        #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-        pub enum $name { $( $(#[doc = $meaning])+ $reason, )+ }
+        reasons! { $(#[$about])* $name { $( $(#[doc = $meaning])+ $reason => $remedy, )+ } }
 
         impl $name {
-            /// All reasons in the order of their declaration.
-            pub const ALL: &'static [Self] = &[$( Self::$reason ),+];
-
             /// Returns the properties of the reason.
             #[must_use]
             pub const fn declaration(self) -> ReasonDeclaration {
-                match self {
-                    $( Self::$reason => ReasonDeclaration {
-                        name: stringify!($reason),
-                        meaning: concat!($( $meaning ),+).trim_ascii(),
-                        remedy: $remedy,
-                    }, )+
-                }
+                Self::DECLARATIONS[self as usize]
             }
 
             /// Returns the condition to which the reason belongs.

@@ -4,13 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use jiff::Timestamp;
 
+pub(super) use crate::fleets::test_fleet as fleet;
 use crate::{
-    api::{
-        agent_fleet::EffectiveConfigDetail,
-        enrollment::{Enrollment, EnrollmentMethod},
-        remote_config::{ConfigFormat, TemplateMode},
-        selector::AttributeSelector,
-    },
+    api::remote_config::{ConfigFormat, TemplateMode},
     fleets::{
         FleetEntry, LoadedRevision, Threshold,
         fleet::{Offering, Revisions},
@@ -20,24 +16,6 @@ use crate::{
         revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
     },
 };
-
-/// Returns a fleet that selects every agent and has no revision.
-pub(super) fn fleet(namespace: &str, name: &str) -> FleetEntry {
-    FleetEntry {
-        namespace: namespace.into(),
-        name: name.into(),
-        uid: format!("uid-of-{namespace}-{name}"),
-        priority: 0,
-        created: Timestamp::UNIX_EPOCH,
-        selector: AttributeSelector::default(),
-        enrollment: Enrollment { methods: Some(vec![EnrollmentMethod::Anonymous]), ..Enrollment::default() },
-        effective_config: EffectiveConfigDetail::Hash,
-        custom_capabilities: Vec::new(),
-        offering: Offering::NoRevision,
-        history: Vec::new(),
-        credentials: None,
-    }
-}
 
 /// Returns a revision that offers a file with this text to every agent.
 pub(super) fn with_file(text: &str, origin: ContentOrigin) -> Revision {

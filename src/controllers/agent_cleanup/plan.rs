@@ -260,12 +260,8 @@ mod tests {
     use super::*;
     use crate::{
         agent_status::agent_cache::AgentCache,
-        api::{
-            agent_fleet::{AgentFleet, EffectiveConfigDetail},
-            enrollment::{Enrollment, EnrollmentMethod},
-            selector::AttributeSelector,
-        },
-        fleets::Policy,
+        api::agent_fleet::AgentFleet,
+        fleets::{Policy, test_fleet},
     };
 
     const SINCE: &str = "2026-11-29T12:00:00Z";
@@ -294,20 +290,7 @@ mod tests {
 
     fn snapshot(fleets: &[(&str, &str, i32)], generation: u64) -> FleetSnapshot {
         let fleets = fleets.iter().map(|(namespace, name, priority)| {
-            Arc::new(FleetEntry {
-                namespace: (*namespace).into(),
-                name: (*name).into(),
-                uid: "uid".into(),
-                priority: *priority,
-                created: Timestamp::UNIX_EPOCH,
-                selector: AttributeSelector::default(),
-                enrollment: Enrollment { methods: Some(vec![EnrollmentMethod::Anonymous]), ..Enrollment::default() },
-                effective_config: EffectiveConfigDetail::Hash,
-                custom_capabilities: Vec::new(),
-                offering: Offering::NoRevision,
-                history: Vec::new(),
-                credentials: None,
-            })
+            Arc::new(FleetEntry { priority: *priority, ..test_fleet(namespace, name) })
         });
         FleetSnapshot::new(fleets.collect(), Policy::default(), generation)
     }

@@ -218,4 +218,4 @@ fn precedence(fleet: &FleetEntry) -> (Reverse<i32>, jiff::Timestamp, &str, &str)
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

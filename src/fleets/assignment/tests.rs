@@ -26,7 +26,8 @@ use crate::{
     },
 };
 
-fn fleet(namespace: &str, name: &str) -> FleetEntry {
+/// Returns a fleet that selects every anonymous agent and has no revision.
+pub fn fleet(namespace: &str, name: &str) -> FleetEntry {
     FleetEntry {
         namespace: namespace.into(),
         name: name.into(),

@@ -20,7 +20,6 @@ use tokio::sync::watch;
 
 use crate::{
     agent_status::{agent_cache::AgentCache, agent_summary::AgentSummary},
-    api::{agent_fleet::EffectiveConfigDetail, selector::AttributeSelector},
     certificates::{
         certificate_cache::CertificateCache,
         certificate_secret::KeyOrigin,
@@ -34,6 +33,7 @@ use crate::{
     fleets::{
         FleetCache, FleetEntry, LoadedRevision, Policy, Threshold,
         fleet::{Offering, Revisions},
+        test_fleet,
     },
     kubernetes::{ObjectKey, Scope},
     revisions::{
@@ -154,19 +154,11 @@ fn fleet(certificate: RevisionCertificate) -> FleetEntry {
     let revisions =
         Revisions { current: Some(loaded), update: None, threshold: Threshold::All, epoch: 1, attempt: None };
     FleetEntry {
-        namespace: "telemetry".into(),
-        name: "edge".into(),
         uid: "fleet-uid".into(),
-        priority: 0,
-        created: Timestamp::UNIX_EPOCH,
-        selector: AttributeSelector::default(),
         enrollment: serde_json::from_value(json!({"certificates": {"duration": "10m", "renewBefore": "200s"}}))
             .unwrap(),
-        effective_config: EffectiveConfigDetail::Hash,
-        custom_capabilities: Vec::new(),
         offering: Offering::Revisions(revisions),
-        history: Vec::new(),
-        credentials: None,
+        ..test_fleet("telemetry", "edge")
     }
 }
 

@@ -4,16 +4,8 @@ use serde_json::json;
 
 use super::*;
 use crate::{
-    api::{
-        agent::AgentSpec,
-        agent_fleet::EffectiveConfigDetail,
-        enrollment::{Enrollment, EnrollmentMethod},
-        selector::AttributeSelector,
-    },
-    fleets::{
-        AnonymousNamespaces, Policy,
-        fleet::{FleetEntry, Offering},
-    },
+    api::{agent::AgentSpec, enrollment::Enrollment},
+    fleets::{AnonymousNamespaces, Policy, fleet::FleetEntry, test_fleet},
     revisions::revision::SecretContent,
 };
 
@@ -38,22 +30,9 @@ fn status(connected: &str, fleet: Option<&str>) -> AgentStatus {
 }
 
 fn snapshot(fleets: &[(&str, &str)]) -> FleetSnapshot {
-    let fleets = fleets.iter().map(|(namespace, name)| {
-        Arc::new(FleetEntry {
-            namespace: (*namespace).into(),
-            name: (*name).into(),
-            uid: "uid".into(),
-            priority: 0,
-            created: Timestamp::UNIX_EPOCH,
-            selector: AttributeSelector::default(),
-            enrollment: Enrollment { methods: Some(vec![EnrollmentMethod::Anonymous]), ..Enrollment::default() },
-            effective_config: EffectiveConfigDetail::Hash,
-            custom_capabilities: Vec::new(),
-            offering: Offering::NoRevision,
-            history: Vec::new(),
-            credentials: None,
-        })
-    });
+    let fleets = fleets
+        .iter()
+        .map(|(namespace, name)| Arc::new(FleetEntry { uid: "uid".into(), ..test_fleet(namespace, name) }));
     let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld };
     FleetSnapshot::new(fleets.collect(), policy, 1)
 }
