@@ -3,4 +3,5 @@
 mod documentation;
 mod file_sizes;
 mod generated;
+mod kinds;
 mod module_rules;
