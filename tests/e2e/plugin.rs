@@ -56,6 +56,29 @@ fn base(level: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn freezes_all_namespaces_but_shortens_only_the_freeze_of_a_named_fleet() {
+    // In the shared cluster, this would freeze the fleets of other tests.
+    let scenario = Scenario::begin_alone("freeze").await;
+    let plugin = Plugin(&scenario, &scenario.namespace);
+    let namespaces = [&scenario.namespace, &scenario.system];
+    for namespace in namespaces {
+        scenario.cluster.kubectl(&["-n", namespace, "create", "-f", "-"], &fleet("edge").build().to_string());
+    }
+    for (command, code, output, years) in [
+        ("freeze edge -A --until 2999-01-01", 2, "use -n instead of -A", ["", ""]),
+        ("freeze --until 2999-01-01", 0, "frozen", ["2999", ""]),
+        ("freeze -A --until 2998-01-01", 0, "stays frozen", ["2999", "2998"]),
+        ("freeze edge --until 2997-01-01", 0, "frozen", ["2997", "2998"]),
+        ("unfreeze -A", 0, "unfrozen", ["", ""]),
+    ] {
+        plugin.prints(command, code, output).await;
+        let path = r"-o=jsonpath={.metadata.annotations.opamp\.dev/freeze-until}";
+        let ends = namespaces.map(|it| scenario.cluster.kubectl(&["-n", it, "get", "agentfleet/edge", path], ""));
+        assert_eq!(ends.map(|end| end.replace("-01-01T00:00:00Z", "")), years, "{command}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn enrolls_and_approves_an_agent_and_explains_its_failure() {
     let scenario = Scenario::begin("plugin").await;
     let (operator, plugin) = (scenario.tls_replica("replica-0", &[]).await, Plugin(&scenario, &scenario.namespace));

@@ -42,7 +42,9 @@ fn future_time(text: &str) -> Result<Timestamp> {
 
 /// Without `until`, ends the freeze.
 pub(crate) async fn run(names: &FleetNames, until: Option<Timestamp>, cluster: &Cluster<'_>) -> Result<ExitCode> {
-    let mut fleets: Vec<AgentFleet> = list(&cluster.requested(), "").await?;
+    // Another team may have a fleet with the same name.
+    let api = if names.fleets.is_empty() { cluster.requested() } else { cluster.writable()? };
+    let mut fleets: Vec<AgentFleet> = list(&api, "").await?;
     fleets.retain(|fleet| names.fleets.is_empty() || names.fleets.contains(&fleet.name_any()));
     for name in &names.fleets {
         ensure!(fleets.iter().any(|fleet| fleet.name_any() == *name), "fleet {name} not found; check -n");
@@ -52,6 +54,12 @@ pub(crate) async fn run(names: &FleetNames, until: Option<Timestamp>, cluster: &
     let (done, mut failed) = (until.map_or_else(|| "unfrozen".into(), |end| format!("frozen until {end}")), 0);
     for fleet in &fleets {
         let title = format!("{}/{}", fleet.namespace().unwrap_or_default(), fleet.name_any());
+        if let Some(Freeze::Until(end)) = until.and_then(|until| Freeze::of(fleet, until))
+            && names.fleets.is_empty()
+        {
+            say(&format!("{title} stays frozen until {end}; to shorten its freeze, name the fleet"))?;
+            continue;
+        }
         if let Err(error) = patch::<AgentFleet>(&cluster.beside(fleet), &fleet.name_any(), |_| Ok(change.clone())).await
         {
             failed += 1;
