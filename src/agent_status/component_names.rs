@@ -61,7 +61,9 @@ impl ComponentNames {
             let namespaces = self.namespaces.lock().clone();
             for (namespace, lists) in namespaces {
                 match publish(&lists, Api::namespaced(client.clone(), &namespace), requests).await {
-                    Ok(()) | Err(RequestError::NotFound) => {}
+                    Ok(()) => {}
+                    // The namespace is gone.
+                    Err(RequestError::NotFound) => drop(self.namespaces.lock().remove(&namespace)),
                     Err(error @ RequestError::Refused(_)) => {
                         tracing::warn!(namespace, %error, "cannot write ConfigMap {COMPONENTS_CONFIG_MAP}");
                     }
@@ -102,7 +104,25 @@ fn merge(lists: &NameLists, stored: &BTreeMap<String, String>) -> Option<BTreeMa
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
+    use http::Response;
+    use kube::client::Body;
+
     use super::*;
+    use crate::kubernetes::RateLimits;
+
+    #[tokio::test(start_paused = true)]
+    async fn forgets_a_deleted_namespace() {
+        let not_found = tower::service_fn(|_| async {
+            let body = Body::from(br#"{"status": "Failure", "reason": "NotFound", "code": 404}"#.to_vec());
+            Ok::<_, Infallible>(Response::builder().status(404).body(body).unwrap())
+        });
+        let (names, requests) = (ComponentNames::default(), ApiRequests::new(RateLimits::default()));
+        insert(names.namespaces.lock().entry("gone".into()).or_default(), &"a".into());
+        timeout(2 * RESTORE_INTERVAL, names.run(&Client::new(not_found, ""), &requests)).await.unwrap_err();
+        assert!(names.namespaces.lock().is_empty());
+    }
 
     #[test]
     fn agent_with_changing_lists_cannot_displace_a_list_in_use() {
