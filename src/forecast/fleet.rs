@@ -112,7 +112,7 @@ fn compile_edit(
     let credentials = old.iter().flatten().flat_map(|it| it.without_files.references());
     let is_rotated =
         |it: &SourceReference| inputs.references.get(it).is_some_and(|new| old_inputs.references.get(it) != Some(new));
-    let rotated: Vec<_> = credentials.filter(is_rotated).collect();
+    let rotated: Vec<_> = credentials.filter(|it| !old_inputs.unreadable.contains(it)).filter(is_rotated).collect();
     let is_same =
         edit.before.as_ref().is_some_and(|it| it.spec == fleet.spec && Freeze::of(it, now) == Freeze::of(fleet, now));
     if is_same && old.as_ref() == Some(&new) && rotated.is_empty() {

@@ -177,7 +177,12 @@ pub(crate) async fn get<K: NamespacedKind>(api: &Api<K>, name: &str) -> Result<K
 pub(crate) async fn list<K: Clone + Debug + DeserializeOwned>(api: &Api<K>, fields: &str) -> Result<Vec<K>> {
     let (mut objects, mut parameters) = (Vec::new(), ListParams::default().fields(fields).limit(PAGE_SIZE));
     loop {
-        let page = api.list(&parameters).await?;
+        let page = match api.list(&parameters).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => {
+                bail!("the cluster does not know the kinds of opamp.dev; install opamp-operator")
+            }
+            page => page?,
+        };
         objects.extend(page.items);
         parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if parameters.continue_token.is_none() {

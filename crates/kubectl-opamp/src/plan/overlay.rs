@@ -47,11 +47,8 @@ impl StoredNamespace {
             manifests.into_iter().partition(|it| is_source(it) && it.object.get("sops").is_some());
         for manifest in &mut encrypted {
             if let Some(source) = sources.iter().find(|(kind, name)| manifest.title() == format!("{kind} {name}")) {
-                manifest.add(
-                    DiagnosticLevel::Warning,
-                    manifest.line(""),
-                    "it is encrypted; the plan assumes that it is unchanged",
-                );
+                let message = "it is encrypted; the plan assumes that it is unchanged";
+                manifest.add(DiagnosticLevel::Warning, manifest.line(""), message);
                 self.unreadable.insert(source.clone());
             }
         }
@@ -60,6 +57,12 @@ impl StoredNamespace {
         merged.extend(
             self.objects.iter().cloned().map(Manifest::without_file).filter(|it| !titles.contains(&it.title())),
         );
+        for manifest in &mut merged[..in_files] {
+            if self.unreadable.iter().any(|(kind, name)| manifest.title() == format!("{kind} {name}")) {
+                let message = "you may not get it, so the plan cannot tell whether a credential in it changes";
+                manifest.add(DiagnosticLevel::Warning, manifest.line(""), message);
+            }
+        }
         inputs::check(&mut merged);
         if !merged[..in_files].iter().any(Manifest::has_errors) {
             change.fleets.extend(self.fleets(namespace, &merged[..in_files])?);
@@ -89,6 +92,8 @@ impl StoredNamespace {
         for object in manifests.iter().map(|manifest| &manifest.object).filter(is_fleet) {
             let mut after: AgentFleet = from_value(object.clone())?;
             after.metadata.namespace = Some(namespace.into());
+            // An exported manifest has the age of its original, and the oldest fleet wins an agent.
+            after.metadata.creation_timestamp = None;
             let before = edits.remove(&after.name_any()).and_then(|edit| edit.before);
             if let Some(before) = &before {
                 keep_state(&mut after, object, before);

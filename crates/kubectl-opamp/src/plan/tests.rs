@@ -154,6 +154,9 @@ fn selectors_and_priorities_move_agents() {
     let ring = |name| with(fleet(name), "spec selector matchAttributes ring", json!("0"));
     cluster.expect(&[ring("edge")], 0, &["18 agents leave for no fleet"]);
     cluster.expect(&[ring("core")], 0, &["shops/core   new fleet → ", "1 fleet affected"]);
+    let exported = with(ring("core"), "metadata creationTimestamp", json!("2020-01-01T00:00:00Z"));
+    cluster.expect(&[exported], 0, &["1 fleet affected"]);
+    cluster.expect(&[with(fleet("edge"), "spec enrollment approval", json!("Manual"))], 0, &["approval changes"]);
     let moves =
         ["0 agents get a new configuration, 2 keep", "2 agents join from shops/edge", "2 agents leave for shops/core"];
     cluster.expect(&[with(ring("core"), "spec priority", json!(1))], 0, &moves);
@@ -236,6 +239,7 @@ fn settings_reach_the_agents_that_accept_them() {
     cluster.objects.pop();
     cluster.unreadable.insert((SourceKind::Secret, "backend".into()));
     cluster.expect(&[settings("https://b/v1/logs")], 0, &["1 agent gets only new settings", "logs → https://b"]);
+    cluster.expect(&[secret("canary-1")], 0, &["Secret backend: you may not get it", "0 fleets affected"]);
 }
 
 #[test]

@@ -71,6 +71,9 @@ fn state(edit: &FleetEdit, forecast: &FleetForecast<'_>, now: Timestamp) -> Vec<
         lines.push(if forecast.is_delayed { format!("the change waits: {cause}") } else { cause });
     }
     lines.extend(pin_notice(&edit.after));
+    if edit.before.as_ref().is_some_and(|it| it.spec.enrollment.approval != edit.after.spec.enrollment.approval) {
+        lines.push("enrollment.approval changes; the plan does not show which agents gain or lose access".into());
+    }
     lines
 }
 
