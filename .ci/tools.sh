@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Sourced by .ci/run, as root on Debian: installs the tools that tests/tools.sh asks for, besides the compilers.
-packages=(buildah busybox-static containerd containernetworking-plugins curl dnsmasq-base iproute2 iptables prometheus runc)
+packages=(buildah busybox-static chromium containerd containernetworking-plugins curl dnsmasq-base fonts-dejavu-core iproute2 iptables prometheus runc)
 if ! dpkg --status "${packages[@]}" > /dev/null 2>&1; then
   apt-get update -qq
   DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "${packages[@]}" > /dev/null

@@ -100,6 +100,10 @@ pub struct RunArguments {
     )]
     pub server_names: Vec<String>,
 
+    /// Port of the live page, on 127.0.0.1 [default: none]
+    #[arg(long, env = "OPAMP_OPERATOR_UI_PORT", value_name = "PORT")]
+    pub ui_port: Option<u16>,
+
     /// Address and port of /healthz, /readyz, /metrics and /crl
     #[arg(long, env = "OPAMP_OPERATOR_ADMIN_LISTEN", default_value = "0.0.0.0:8080", value_name = "ADDRESS")]
     pub admin_listen: SocketAddr,

@@ -20,6 +20,7 @@
 //! | [`forecast`] | what a change would do to fleets and agents, for `kubectl opamp plan` |
 //! | [`bridge`] | agents connected to this replica: sessions, access, offers |
 //! | [`custom_messages`] | custom messages over HTTP: from agents to sinks, and from clients to agents |
+//! | [`ui`] | the live page |
 
 mod agent_status;
 pub mod api;
@@ -39,6 +40,7 @@ mod log_limiter;
 pub mod probe;
 pub mod revisions;
 pub mod run;
+mod ui;
 
 #[cfg(test)]
 mod tests;

@@ -27,8 +27,9 @@ if [ "${1:-}" != demo ]; then
   [[ $(helm version --short 2> /dev/null) == v4* ]] || lacks helm "version 4 from https://helm.sh, or go install helm.sh/helm/v4/cmd/helm@v4.2.0"
   need actionlint "go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12"
   need promtool "apt-get install prometheus (Debian 12), apt-get install promtool (later versions)"
-  need buildah "apt-get install buildah"
+  need chromium "apt-get install chromium"
   need curl "apt-get install curl"
+  need buildah "apt-get install buildah"
   if [ -n "${KIND:-}" ]; then
     need kind "https://kind.sigs.k8s.io"
   else

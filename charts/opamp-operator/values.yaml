@@ -51,6 +51,10 @@ tlsRoute:
   enabled: false
   parentRefs: []
 
+# The live page of `kubectl opamp ui`. It listens on 127.0.0.1, so only users who may forward a port of the pods reach it.
+ui:
+  enabled: true
+
 # A port and a Service for clients that send custom messages to agents. See docs/tasks/talk-to-an-agent.md.
 # Sinks work without this. Tenants can point their Services at other addresses; config.sink-hosts limits the sinks.
 customMessages:

@@ -5599,6 +5599,7 @@ spec:
         - run
         - --namespaces=opamp-system,telemetry
         - "--server-names=opamp-operator.opamp-system,opamp-operator.opamp-system.svc,opamp-operator.opamp-system.svc.cluster.local"
+        - --ui-port=4322
         env:
         - name: POD_NAME
           valueFrom: {fieldRef: {fieldPath: metadata.name}}

@@ -1,6 +1,6 @@
 //! Selects agents by the attributes that they report.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -79,6 +79,29 @@ impl AttributeSelector {
     pub fn matches<'a>(&self, attribute: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.match_attributes.iter().all(|(key, value)| attribute(key) == Some(value))
             && self.match_expressions.iter().all(|requirement| requirement.matches(attribute(&requirement.key)))
+    }
+
+    /// Describes the first requirement that an agent does not meet.
+    pub fn mismatch<'a>(&self, attribute: impl Fn(&str) -> Option<&'a str>) -> Option<String> {
+        let values = self.match_attributes.iter().filter(|(key, value)| attribute(key) != Some(value));
+        let values = values.map(|(key, value)| (key, format!("{key}={value}")));
+        let expressions = self.match_expressions.iter().filter(|it| !it.matches(attribute(&it.key)));
+        let (key, required) = values.chain(expressions.map(|it| (&it.key, it.to_string()))).next()?;
+        Some(format!("it needs {required}, the agent reports {}", attribute(key).unwrap_or("no value")))
+    }
+}
+
+impl fmt::Display for AttributeSelector {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let values = self.match_attributes.iter().map(|(key, value)| format!("{key}={value}"));
+        let text = values.chain(self.match_expressions.iter().map(ToString::to_string)).collect::<Vec<_>>().join(", ");
+        formatter.write_str(if text.is_empty() { "all agents" } else { &text })
+    }
+}
+
+impl fmt::Display for AttributeRequirement {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(format!("{} {:?} {}", self.key, self.operator, self.values.join(",")).trim_end())
     }
 }
 

@@ -17,6 +17,9 @@ use prometheus_client::{
 };
 use tokio::time::Instant;
 
+/// A watch that is older has failed.
+const HEALTHY_AGE: Duration = Duration::from_secs(40);
+
 /// The ages of all open watches. Clones share them.
 ///
 /// A healthy watch is opened again every half minute, so its age stays below that.
@@ -50,6 +53,13 @@ impl WatchAges {
             }
         };
         Client::new(tower::service_fn(send), "")
+    }
+
+    /// Returns the age of the watches of these resources, if one of them has failed.
+    #[must_use]
+    pub fn outage(&self, resources: &[&str]) -> Option<Duration> {
+        let ages = self.max_ages();
+        resources.iter().filter_map(|resource| ages.get(*resource).copied()).max().filter(|age| *age > HEALTHY_AGE)
     }
 
     /// Returns the maximum age for each resource, over all namespaces and selectors.
@@ -114,6 +124,16 @@ mod tests {
             drop(ended);
             advance(Duration::from_secs(3)).await;
             assert_eq!(ages.max_ages().get("secrets").map(Duration::as_secs), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watch_that_is_not_opened_again_means_an_outage() {
+        let ages = WatchAges::default();
+        let _open = ages.track("agents", server(503));
+        for expected in [None, Some(Duration::from_secs(70))] {
+            advance(Duration::from_secs(35)).await;
+            assert_eq!((ages.outage(&["agents"]), ages.outage(&["secrets"])), (expected, None));
         }
     }
 

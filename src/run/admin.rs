@@ -9,9 +9,15 @@ use std::{
 };
 
 use anyhow::Context as _;
+use futures::{FutureExt as _, future::ready};
 use http::{HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::Full;
-use hyper::{Response, body::Incoming, server::conn::http1, service::service_fn};
+use hyper::{
+    Response,
+    body::{Body, Incoming},
+    server::conn::http1,
+    service::service_fn,
+};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::RwLock;
 use prometheus_client::{encoding::text::encode, registry::Registry};
@@ -77,7 +83,8 @@ pub async fn start(address: SocketAddr, pages: AdminPages) -> anyhow::Result<Soc
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let local = listener.local_addr()?;
     let pages = Arc::new(pages);
-    tokio::spawn(accept(listener, CONNECTIONS, move |stream| serve(stream, Arc::clone(&pages))));
+    let answer = move |request: Request<()>| ready(answer(request.method(), request.uri().path(), &pages));
+    tokio::spawn(accept(listener, CONNECTIONS, move |stream| serve(stream, answer.clone())));
     Ok(local)
 }
 
@@ -110,17 +117,21 @@ fn oldest_of_busiest<T>(open: &VecDeque<(IpAddr, T)>) -> Option<usize> {
     (0..open.len()).rev().max_by_key(|index| open.iter().filter(|(address, _)| *address == open[*index].0).count())
 }
 
-async fn serve(stream: TcpStream, pages: Arc<AdminPages>) {
-    let service = service_fn(|request: Request<Incoming>| {
-        let reply = answer(request.method(), request.uri().path(), &pages);
-        async { Ok::<_, Infallible>(reply) }
-    });
+/// Answers the requests of one connection. Ignores their bodies.
+pub async fn serve<F, B>(stream: TcpStream, answer: impl Fn(Request<()>) -> F)
+where
+    F: Future<Output = Response<B>>,
+    B: Body<Error = Infallible> + 'static,
+{
+    // A small event must not wait for the acknowledgement of the previous one. A failure only costs time.
+    let _ = stream.set_nodelay(true);
+    let service = service_fn(move |request: Request<Incoming>| answer(request.map(drop)).never_error());
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
-        tracing::debug!(%error, "a connection to the admin port failed");
+        tracing::debug!(%error, "a connection to the admin port or the page failed");
     }
 }
 

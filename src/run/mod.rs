@@ -6,6 +6,7 @@ mod custom_messages;
 mod listener_certificate;
 mod settings;
 mod task;
+mod ui;
 
 use std::{
     io,
@@ -107,12 +108,11 @@ impl Operator {
         let readiness = Readiness::default();
         ["agents", "fleets", "credentials", "listener"].into_iter().for_each(|part| readiness.mark_missing(part));
         let trust = serving.trust.clone();
-        let pages = AdminPages {
-            readiness: readiness.clone(),
-            registry,
-            revocations: Box::new(move || trust.snapshot().revocation_list_pem()),
-        };
+        let revocations = Box::new(move || trust.snapshot().revocation_list_pem());
+        let pages = AdminPages { readiness: readiness.clone(), registry, revocations };
         admin::start(settings.arguments.admin_listen, pages).await?;
+        ui::start(&settings, serving.agents.clone(), Arc::clone(&serving.fleet_cache), serving.writer.requests())
+            .await?;
         crd_check::check_installed(&settings.client).await?;
 
         let mut background = serving.start(&settings, fleet_watcher, &failure);

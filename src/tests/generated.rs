@@ -17,6 +17,7 @@ const RESERVED: &[&str] = &[
     "replica-name",
     "server-names",
     "tls-secret",
+    "ui-port",
 ];
 
 #[test]

@@ -11,6 +11,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("revisions", &["api"]),
     ("fleets", &["api", "kubernetes", "revisions"]),
     ("agent_status", &["log_limiter", "api", "kubernetes"]),
+    ("ui", &["api", "kubernetes", "fleets", "agent_status"]),
     ("effective_configs", &["api", "kubernetes", "revisions", "fleets"]),
     ("certificates", &["log_limiter", "api", "kubernetes"]),
     ("authentication", &["log_limiter", "api", "kubernetes", "fleets", "certificates"]),

@@ -30,6 +30,7 @@ func TestLifeCycle(t *testing.T) {
 	step("the commands of the README configure a collector", quickStart)
 	step("all pods meet restricted Pod Security", enforcePodSecurity)
 	step("helm test passes", helmTest)
+	step("only a forwarded port reaches the live page", livePage)
 	step("a token for another audience is refused", wrongAudience)
 	step("other namespaces are not managed", otherNamespaces)
 	step("the collector gets a certificate", collectorIsServed)
@@ -94,6 +95,17 @@ func helmTest(t *testing.T) {
 	fails(t, probe+"4320/elsewhere", "answers 404")
 	fails(t, probe+"4321/v1/opamp", "no answer")
 	fails(t, probe+"4320/v1/opamp --ca-file /var/run/secrets/kubernetes.io/serviceaccount/ca.crt", "UnknownIssuer")
+}
+
+func livePage(t *testing.T) {
+	// The trap ends the plugin, which ends kubectl.
+	run(t, `coproc { exec kubectl opamp ui --no-browser; }; trap "kill $!" EXIT; read -t 60 -r url <&"$COPROC"
+		grep -q telemetry/edge <(curl -sN --noproxy '*' --max-time 30 "${url%/\?*}/events")`)
+	pods := replicas(t)
+	address := run(t, "kubectl -n opamp-system get pod "+pods[1]+" -o jsonpath='{.status.podIP}'")
+	probe := "kubectl -n opamp-system exec " + pods[0] + " -- /opamp-operator probe http://" + address
+	fails(t, probe+":8080/", "answers 40")
+	fails(t, probe+":4322/", "no answer")
 }
 
 func wrongAudience(t *testing.T) {

@@ -180,11 +180,12 @@ start_operator() {
   "$KUBECTL" wait --for=condition=Established --timeout=30s -f crds > /dev/null
   "$KUBECTL" create namespace opamp-system > /dev/null
   local admin
-  listen=127.0.0.1:$(free_port) admin=127.0.0.1:$(free_port)
-  "$operator" run --plaintext --listen "$listen" --admin-listen "$admin" --namespace opamp-system \
+  listen=127.0.0.1:$(free_port) admin=127.0.0.1:$(free_port) page=$(free_port)
+  "$operator" run --plaintext --listen "$listen" --admin-listen "$admin" --ui-port "$page" --namespace opamp-system \
     --anonymous-namespaces telemetry --replica-name demo --log-format Text > "$work/operator.log" 2>&1 &
   operator_pid=$!
   expect "the operator is ready (process $operator_pid, OpAMP at $listen)" 60 ready "$admin"
+  echo "   Watch the next steps on the live page: http://127.0.0.1:$page"
   show "$KUBECTL" api-resources --api-group=opamp.dev
 }
 ready() { # address
@@ -302,7 +303,7 @@ play_on() {
   [ "${ONCE:-}" != 1 ] || return 0
   cat <<TEXT
 
-It goes on running. In another terminal:
+It goes on running. The live page is at http://127.0.0.1:$page. In another terminal:
 
   export KUBECONFIG=$KUBECONFIG
 TEXT

@@ -43,11 +43,12 @@ provide_node() {
   local stamp
   stamp=$({ cat "$here/node/package-lock.json"; node --version; } | sha256sum | cut -d' ' -f1)
   if [ "$(cat "$here/node/node_modules/.stamp" 2> /dev/null)" != "$stamp" ]; then
-    say "installing the Node.js client into tests/e2e/node/node_modules (a few seconds)"
+    say "installing the Node.js client and the browser driver into tests/e2e/node/node_modules (a few seconds)"
     (cd "$here/node" && npm ci --silent) >&2
     echo "$stamp" > "$here/node/node_modules/.stamp"
   fi
   echo "export OPAMP_TEST_NODE='node $here/node/agent.js'"
+  echo "export OPAMP_TEST_BROWSER='$here/node/browser.js'"
 }
 
 # A folder with opampsupervisor and otelcol-contrib.

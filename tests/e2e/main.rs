@@ -39,3 +39,4 @@ mod secrets;
 mod service_accounts;
 mod templates;
 mod tls;
+mod ui;

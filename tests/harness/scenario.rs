@@ -78,6 +78,11 @@ impl Scenario {
         Self::on(name, ControlPlane::private, Roles::ClusterWide, Places::take(1).await).await
     }
 
+    /// Does the same while no other test runs. Its many objects then do not slow down later tests.
+    pub async fn begin_measuring_alone(name: &str) -> Self {
+        Self::on(name, ControlPlane::private, Roles::ClusterWide, Places::take(PLACES).await).await
+    }
+
     /// Creates another environment in the same cluster, for a test that mostly waits. Two operators in a cluster are
     /// possible only if each serves its own namespaces.
     pub async fn beside(&self, name: &str) -> Self {

@@ -46,6 +46,9 @@ spec:
         {{- if .Values.customMessages.enabled }}
         - --messages-listen=0.0.0.0:4321
         {{- end }}
+        {{- if .Values.ui.enabled }}
+        - --ui-port=4322
+        {{- end }}
         {{- range $flag, $value := .Values.config }}
         {{- if kindIs "bool" $value }}
         {{- if $value }}

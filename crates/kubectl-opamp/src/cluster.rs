@@ -133,6 +133,20 @@ impl<'a> Cluster<'a> {
         Api::namespaced(self.client.clone(), &object.namespace().unwrap_or_default())
     }
 
+    /// Returns the API for the namespace of the operator. It does not search, because any pod can have its labels.
+    pub fn of_operator<K: NamespacedKind>(&self) -> Api<K> {
+        Api::namespaced(self.client.clone(), self.arguments.namespace.as_deref().unwrap_or("opamp-system"))
+    }
+
+    /// Returns the flags that select this cluster, even after the user has switched the context.
+    pub fn flags(&self) -> Vec<(&'static str, String)> {
+        let file = self.arguments.kubeconfig.as_ref();
+        let current = || file.map_or_else(Kubeconfig::read, Kubeconfig::read_from).ok()?.current_context;
+        let context = self.arguments.context.clone().or_else(current).map(|name| ("context", name));
+        let file = file.and_then(|file| Some(("kubeconfig", file.canonicalize().ok()?.display().to_string())));
+        context.into_iter().chain(file).collect()
+    }
+
     pub async fn find_fleet(&self, name: &str) -> Result<AgentFleet> {
         only(name, list(&self.readable().await?, &format!("metadata.name={name}")).await?)
     }

@@ -10,7 +10,6 @@ use opamp_operator::api::{
     agent_fleet::AgentFleet,
     condition::{self, ConditionType},
     reasons::AgentReason,
-    selector::AttributeSelector,
 };
 
 use crate::{
@@ -50,7 +49,7 @@ pub(crate) fn render(agent: &Agent, fleets: &[AgentFleet]) -> Page {
     add_fleets(&mut page, own, fleets, &attributes);
     page.field("Revision", status.revision.as_ref().map_or("", |revision| &revision.hash));
     for entry in own.iter().flat_map(|fleet| &fleet.spec.remote_configs) {
-        match entry.selector.as_ref().and_then(|selector| mismatch(selector, &attributes)) {
+        match entry.selector.as_ref().and_then(|selector| selector.mismatch(|key| attributes.get(key))) {
             None => page.field("Config", &entry.name),
             Some(why) => page.field("Config", format!("not {}: {why}", entry.name)),
         }
@@ -66,22 +65,12 @@ fn add_fleets(page: &mut Page, own: Option<&AgentFleet>, fleets: &[AgentFleet], 
         own.map_or_else(|| "none".into(), |own| format!("{}, priority {}", own.name_any(), own.spec.priority)),
     );
     for other in fleets.iter().filter(|fleet| own.is_none_or(|own| own.metadata != fleet.metadata)) {
-        let why = mismatch(&other.spec.selector, attributes).unwrap_or_else(|| match own {
+        let why = other.spec.selector.mismatch(|key| attributes.get(key)).unwrap_or_else(|| match own {
             Some(_) => format!("its selector also matches, priority {}", other.spec.priority),
             None => "its selector matches; check that spec.enrollment admits this identity".into(),
         });
         page.field("", format!("not {}/{}: {why}", other.namespace().unwrap_or_default(), other.name_any()));
     }
-}
-
-/// Describes the first requirement of a selector that the agent does not meet.
-fn mismatch(selector: &AttributeSelector, attributes: &Attributes) -> Option<String> {
-    let values = selector.match_attributes.iter().filter(|(key, value)| attributes.get(key) != Some(value));
-    let values = values.map(|(key, value)| (key, format!("{key}={value}")));
-    let expressions = selector.match_expressions.iter().filter(|it| !it.matches(attributes.get(&it.key)));
-    let expressions = expressions.map(|it| (&it.key, format!("{} {:?} {}", it.key, it.operator, it.values.join(","))));
-    let (key, required) = values.chain(expressions).next()?;
-    Some(format!("it needs {}, the agent reports {}", required.trim_end(), attributes.get(key).unwrap_or("no value")))
 }
 
 fn add_conditions(page: &mut Page, status: &AgentStatus) {

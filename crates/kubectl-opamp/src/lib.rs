@@ -14,6 +14,7 @@ mod restart;
 mod rollout;
 mod status;
 mod terminal;
+mod ui;
 mod validate;
 
 use std::process::ExitCode;
@@ -38,6 +39,8 @@ struct PluginArguments {
 enum PluginCommand {
     /// Show all fleets, their problems, and what to do next. Exits with 1 if a fleet has a problem.
     Status(status::StatusArguments),
+    /// Open the live page. -n names the namespace of the operator; the default is opamp-system.
+    Ui(ui::UiArguments),
     /// Follow and control the rollout of a fleet.
     #[command(subcommand)]
     Rollout(rollout::RolloutSubcommand),
@@ -76,6 +79,7 @@ async fn dispatch(PluginArguments { command, cluster }: PluginArguments) -> anyh
     let connect = Cluster::connect(&cluster);
     match command {
         PluginCommand::Status(arguments) => status::run(&arguments, &connect.await?).await,
+        PluginCommand::Ui(arguments) => ui::run(&arguments, &connect.await?).await,
         PluginCommand::Rollout(command) => rollout::run(&command, &connect.await?).await,
         PluginCommand::Freeze(it) => freeze::run(&it.fleets, Some(it.until), &connect.await?).await,
         PluginCommand::Unfreeze(fleets) => freeze::run(&fleets, None, &connect.await?).await,

@@ -150,7 +150,7 @@ fn agent_summary_stays_below_memory_limit() {
     });
     let summary = summarise(observed(UID, "telemetry", &status), &mut Interner::default()).expect("a summary");
     let settings = summary.connection_settings.as_deref().expect("settings");
-    let boxed = [summary.last_reported.as_deref(), summary.failed.as_deref(), settings.last_reported.as_deref()];
+    let boxed = [summary.last_reported.as_deref(), settings.last_reported.as_deref()];
     // The object's UID has 36 bytes, its resourceVersion 10.
     let heap =
         boxed.into_iter().flatten().map(|bytes| bytes.len() + ALLOCATION).sum::<usize>() + 36 + 10 + 2 * ALLOCATION;

@@ -14,7 +14,7 @@ use opamp::{
     InstanceUid,
     capabilities::CapabilitySet,
     messages::AgentCapabilities as Capability,
-    offers::{OfferHash, OfferKind, PerKind},
+    offers::{FailedOffer, OfferHash, OfferKind, PerKind},
 };
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ use super::{
 use crate::api::{
     agent::{
         Access, Agent, AgentConnectionSettings, AgentStatus, AgentTransport, CertificateStatus, ConnectionStatus,
-        REVOCATION_FINALIZER,
+        FailedConfigStatus, REVOCATION_FINALIZER,
     },
     condition::{ConditionStatus, ConditionType, find},
     identity::Identity,
@@ -95,8 +95,8 @@ pub struct AgentSummary {
     pub accepts_remote_config: bool,
     /// The configuration hash in the agent's last report.
     pub last_reported: Option<Box<[u8]>>,
-    /// The hash of the failed configuration. The operator does not offer it again by itself.
-    pub failed: Option<Box<[u8]>>,
+    /// The failed configuration. The operator does not offer it again by itself.
+    pub failed: Option<Box<FailedOffer>>,
     /// The state of the agent's connection settings. `None` if the status contains none.
     pub connection_settings: Option<Box<ConnectionSettingsSummary>>,
     /// Whether the agent accepts connection settings (capability `AcceptsOpAMPConnectionSettings`).
@@ -266,6 +266,10 @@ pub(super) struct ObservedAgent {
     status: AgentStatus,
 }
 
+fn failed_offer(FailedConfigStatus { hash, error, at }: FailedConfigStatus) -> Option<Box<FailedOffer>> {
+    Some(Box::new(FailedOffer { hash: parse_hex(&hash)?.into(), error, at: at.0 }))
+}
+
 fn client_key(connection: &ConnectionStatus) -> Option<String> {
     let address: SocketAddr = connection.remote_address.parse().ok()?;
     Some(Identity::parse(&connection.identity)?.client_key(address.ip()))
@@ -356,7 +360,7 @@ pub(super) fn summarise(
         certificate: status.certificate.map(|certificate| Box::new(certificate.into())),
         connection_settings: status.connection_settings.map(|settings| Box::new(settings.into())),
         last_reported: remote_config.last_reported.as_deref().and_then(parse_hex),
-        failed: remote_config.failed.and_then(|failed| parse_hex(&failed.hash)),
+        failed: remote_config.failed.and_then(failed_offer),
         revision: status.revision.map(|revision| RevisionSummary::new(revision, &status.conditions, interner)),
         effective_config: status.effective_config.and_then(|config| Some(interner.intern(&config.secret_ref?.name))),
     })

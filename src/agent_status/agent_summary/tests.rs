@@ -66,7 +66,7 @@ fn agent_summary_contains_all_required_status_fields() {
     assert_eq!(summary.connected.map(|connected| connected.since), Some(time("2026-11-29T12:40:00Z")));
     assert!(summary.accepts_remote_config);
     assert_eq!(summary.last_reported.as_deref(), Some(&[0xaa, 2][..]));
-    assert_eq!(summary.failed.as_deref(), Some(&[0xaa, 3][..]));
+    assert_eq!(summary.failed.as_ref().map(|failed| &*failed.hash), Some(&[0xaa, 3][..]));
     assert_eq!(summary.effective_config.as_deref(), Some("opamp-effective-1"));
     let at = Some(time("2026-11-29T12:35:00Z"));
     let refusal = RefusedOffer { reason: "ConfigFailed", message: "no such exporter".into(), at };

@@ -274,7 +274,7 @@ pub fn restored_state(object: &AgentSummary) -> RestoredState {
     // The errors and the times are read later.
     let failure = |hash: &[u8]| FailedOffer { hash: hash.to_vec(), error: String::new(), at: Timestamp::UNIX_EPOCH };
     for (kind, reported, failed) in [
-        (OfferKind::RemoteConfig, object.last_reported.as_deref(), object.failed.as_deref()),
+        (OfferKind::RemoteConfig, object.last_reported.as_deref(), object.failed.as_ref().map(|it| &*it.hash)),
         (OfferKind::ConnectionSettings, settings.last_reported.as_deref(), settings.failed.as_deref()),
     ] {
         (restored.reported[kind], restored.failed[kind]) = (reported.map(Box::from), failed.map(failure).map(Box::new));

@@ -67,8 +67,7 @@ pub struct FleetStore {
 struct StoredFleet {
     entry: Arc<FleetEntry>,
     referenced: RevisionReferences,
-    /// Full hashes from the status. A loaded revision must match the recorded hash.
-    recorded_hashes: Vec<String>,
+    object: Arc<AgentFleet>,
     loaded: BTreeMap<String, Arc<LoadedRevision>>,
 }
 
@@ -167,8 +166,8 @@ impl FleetStore {
             return Ok(());
         };
         let hash = revision.hash().to_string();
-        let recorded = stored.recorded_hashes.iter().find(|recorded| recorded.starts_with(&key.short_hash));
-        if revision.hash().short() != key.short_hash || recorded.is_some_and(|recorded| *recorded != hash) {
+        let recorded = stored.entry.history.iter().find(|(recorded, _)| recorded.starts_with(&key.short_hash));
+        if revision.hash().short() != key.short_hash || recorded.is_some_and(|(recorded, _)| *recorded != hash) {
             return Err(RevisionMismatch);
         }
         if stored.referenced.distinct().any(|hash| *hash == key.short_hash) {
@@ -176,6 +175,12 @@ impl FleetStore {
             self.changed |= stored.update_offering();
         }
         Ok(())
+    }
+
+    /// Returns the objects of all fleets, ordered by namespace and name.
+    #[must_use]
+    pub fn objects(&self) -> Vec<Arc<AgentFleet>> {
+        self.fleets.iter().map(|(_, stored)| Arc::clone(&stored.object)).collect()
     }
 
     /// Returns all fleets if anything changed since the last call.
@@ -193,12 +198,12 @@ impl StoredFleet {
             let error = &invalid.error;
             tracing::warn!(namespace, fleet = name, error, "cannot decode AgentFleet; keeping the last valid version");
         });
-        let fleet = fleet.ok()?;
-        let records = fleet.status.iter().flat_map(|status| &status.revisions);
+        let mut fleet = fleet.ok()?;
+        fleet.metadata.managed_fields = None;
         Some(Self {
             entry: Arc::new(FleetEntry::new(&fleet, Offering::NotLoaded)?),
             referenced: RevisionReferences::of(fleet.status.as_ref()),
-            recorded_hashes: records.map(|record| record.hash.clone()).collect(),
+            object: Arc::new(fleet),
             loaded: BTreeMap::new(),
         })
     }

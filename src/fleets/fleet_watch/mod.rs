@@ -51,6 +51,7 @@ const MAX_REFRESH_REQUESTS: usize = 64;
 #[derive(Debug)]
 pub struct FleetCache {
     snapshot: ArcSwap<FleetSnapshot>,
+    objects: watch::Sender<Vec<Arc<AgentFleet>>>,
     policy: Policy,
     generation: watch::Sender<u64>,
     synced: watch::Sender<bool>,
@@ -62,7 +63,8 @@ impl FleetCache {
         let (refresh_requests, receiver) = mpsc::channel(MAX_REFRESH_REQUESTS);
         let snapshot = ArcSwap::from_pointee(FleetSnapshot::new(Vec::new(), policy.clone(), 0));
         let (generation, synced) = (watch::Sender::new(0), watch::Sender::new(false));
-        (Arc::new(Self { snapshot, policy, generation, synced, refresh_requests }), receiver)
+        let objects = watch::Sender::default();
+        (Arc::new(Self { snapshot, objects, policy, generation, synced, refresh_requests }), receiver)
     }
 
     /// Creates a cache of these fleets that is not updated from the API server.
@@ -78,6 +80,12 @@ impl FleetCache {
     #[must_use]
     pub fn load(&self) -> Arc<FleetSnapshot> {
         self.snapshot.load_full()
+    }
+
+    /// Returns the objects of all fleets. Unlike the snapshot, they also change with counters and conditions.
+    #[must_use]
+    pub fn objects(&self) -> watch::Receiver<Vec<Arc<AgentFleet>>> {
+        self.objects.subscribe()
     }
 
     /// Returns a receiver that is notified of each new snapshot.
@@ -263,6 +271,7 @@ impl FleetWatcher {
     }
 
     fn publish(&mut self) {
+        self.handle.objects.send_replace(self.store.objects());
         if let Some(fleets) = self.store.take_changes() {
             self.metrics.fleets.set(i64::try_from(fleets.len()).unwrap_or(i64::MAX));
             self.handle.publish(fleets);

@@ -13,7 +13,7 @@
     ClusterRole//opamp-operator-fleets: null
     Deployment/opamp-system/opamp-operator spec.template.spec.containers.0.args.1: --namespaces=opamp-system
 - it: manages all namespaces with one value
-  values: {watchAllNamespaces: true, rbac: {certManager: true}, server: {tls: {secretName: own}}}
+  values: {watchAllNamespaces: true, rbac: {certManager: true}, server: {tls: {secretName: own}}, ui: {enabled: false}}
   expect:
     ClusterRoleBinding//opamp-operator-fleets roleRef.kind: ClusterRole
     ClusterRole//opamp-operator-cert-manager rules.0.resources: [certificaterequests]
@@ -44,6 +44,7 @@
     - run
     - --namespaces=opamp-system,telemetry
     - --tls-secret=opamp-system/own
+    - --ui-port=4322
     - --log-format=json
     - --max-message-size=8388608
     - --proxy-protocol

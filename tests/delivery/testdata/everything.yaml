@@ -14,6 +14,7 @@ service:
   loadBalancerSourceRanges: [10.0.0.0/8]
   sessionAffinity: ClientIP
 tlsRoute: {enabled: true, parentRefs: [{name: public, namespace: gateways}]}
+ui: {enabled: false}
 customMessages: {enabled: true}
 networkPolicy: {enabled: true}
 prometheus:

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -375,22 +376,24 @@ func (a *agent) offered(ctx context.Context, config *protobufs.AgentRemoteConfig
 	a.note(func(s *seen) { s.offers++; s.offered = hash })
 	a.reports.event(a, "offered", fields{"hash": hash, "size": len(text)})
 	behaviour := a.options.behaviour
+	answer := func() { a.apply(config, text) }
+	if behaviour.refuse != "" && strings.Contains(text, behaviour.refuse) {
+		problem := cmp.Or(behaviour.problem, fmt.Sprintf("the configuration contains %q", behaviour.refuse))
+		answer = func() { a.report(config, protobufs.RemoteConfigStatuses_RemoteConfigStatuses_FAILED, problem) }
+	}
 	switch {
 	case behaviour.ignore:
-	case behaviour.refuse != "" && strings.Contains(text, behaviour.refuse):
-		problem := fmt.Sprintf("the configuration contains %q", behaviour.refuse)
-		a.report(config, protobufs.RemoteConfigStatuses_RemoteConfigStatuses_FAILED, problem)
 	case behaviour.delay > 0:
 		a.report(config, protobufs.RemoteConfigStatuses_RemoteConfigStatuses_APPLYING, "")
 		go func() {
 			select {
 			case <-ctx.Done(): // the offer's context ends with the client
 			case <-time.After(behaviour.delay):
-				a.apply(config, text)
+				answer()
 			}
 		}()
 	default:
-		a.apply(config, text)
+		answer()
 	}
 }
 

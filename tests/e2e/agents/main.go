@@ -87,6 +87,8 @@ type options struct {
 type behaviour struct {
 	// refuse makes an agent report FAILED for a configuration that contains this text; empty: it refuses nothing.
 	refuse string
+	// problem is the error in that report; empty: it quotes the text.
+	problem string
 	// packages makes an agent download and install packages.
 	packages bool
 	// restarts and destinations make an agent accept restart commands, and settings for own metrics and other destinations.
@@ -133,12 +135,13 @@ func parse(arguments []string) (options, error) {
 	set.Var(&o.identifying, "identifying", "identifying attribute key=value; may be repeated (default service.name=otelcol and the uid as service.instance.id)")
 	set.Var(&o.nonIdentifying, "non-identifying", "non-identifying attribute key=value; may be repeated")
 	set.StringVar(&o.behaviour.refuse, "refuse", "", "report FAILED for configuration that contains this text")
+	set.StringVar(&o.behaviour.problem, "error", "", "the error to report with -refuse")
 	set.BoolVar(&o.behaviour.packages, "packages", false, "download and install packages")
 	set.BoolVar(&o.behaviour.ignore, "ignore", false, "never answer an offer")
 	set.BoolVar(&o.behaviour.restarts, "restarts", false, "accept restart commands")
 	set.BoolVar(&o.behaviour.destinations, "destinations", false, "accept settings for own metrics and other destinations")
 	set.BoolVar(&o.behaviour.requestUid, "request-uid", false, "ask the server for an instance uid")
-	set.DurationVar(&o.behaviour.delay, "delay", 0, "time between APPLYING and APPLIED")
+	set.DurationVar(&o.behaviour.delay, "delay", 0, "time between APPLYING and the result")
 	set.BoolVar(&o.behaviour.noConfig, "no-config", false, "do not accept remote configuration")
 	set.Var(&o.credentials.headers, "header", "header of every request, Name: value; may be repeated")
 	set.StringVar(&o.credentials.ca, "ca", "", "file with the CAs that the server may be of")

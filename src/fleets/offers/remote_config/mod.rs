@@ -113,6 +113,11 @@ impl LoadedRevision {
         self.hash
     }
 
+    /// Returns the RemoteConfigs of the revision.
+    pub fn entries(&self) -> impl Iterator<Item = &RevisionEntry> {
+        self.entries.iter().map(|loaded| &loaded.entry)
+    }
+
     /// Returns the OpAMP connection settings. With `None`, agents keep their current connection.
     #[must_use]
     pub fn settings(&self) -> Option<&Arc<RevisionConnectionSettings>> {

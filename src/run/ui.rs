@@ -1,0 +1,36 @@
+//! Starts the live page.
+
+use std::{net::Ipv4Addr, sync::Arc};
+
+use anyhow::Context as _;
+use tokio::net::TcpListener;
+
+use super::{admin, settings::OperatorSettings};
+use crate::{
+    agent_status::agent_cache::AgentCache,
+    fleets::FleetCache,
+    kubernetes::ApiRequests,
+    ui::{feed::OverviewFeed, server::UiServer},
+};
+
+/// Maximum number of open connections. A browser opens up to six.
+const CONNECTIONS: usize = 256;
+
+/// Serves the page until the process ends, if `--ui-port` is set.
+pub(super) async fn start(
+    settings: &OperatorSettings,
+    agents: AgentCache,
+    fleet_cache: Arc<FleetCache>,
+    requests: ApiRequests,
+) -> anyhow::Result<()> {
+    let Some(port) = settings.arguments.ui_port else { return Ok(()) };
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
+    let listener = listener.with_context(|| format!("cannot listen on 127.0.0.1:{port}; choose another --ui-port"))?;
+    let (client, ages) = (settings.client.clone(), settings.watches.ages().clone());
+    let server = Arc::new(UiServer { feed: OverviewFeed::default(), fleet_cache, client, requests, ages });
+    let shared = Arc::clone(&server);
+    tokio::spawn(async move { shared.feed.run(agents, &shared.fleet_cache).await });
+    let answer = move |request| Arc::clone(&server).answer(request);
+    tokio::spawn(admin::accept(listener, CONNECTIONS, move |stream| admin::serve(stream, answer.clone())));
+    Ok(())
+}

@@ -1,0 +1,67 @@
+//! Computes the overview once for all viewers, and not at all while there is none.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{Notify, watch},
+    task::spawn_blocking,
+    time::{Instant, sleep_until},
+};
+
+use super::overview::Overview;
+use crate::{agent_status::agent_cache::AgentCache, fleets::FleetCache};
+
+/// Changes within this period reach viewers as one.
+const MERGE_PERIOD: Duration = Duration::from_millis(250);
+
+/// Publishes the overview.
+#[derive(Default)]
+pub struct OverviewFeed {
+    /// `None` if something has changed since the last viewer left.
+    latest: watch::Sender<Option<Arc<Overview>>>,
+    requested: Notify,
+}
+
+impl OverviewFeed {
+    /// Follows the caches until the future is dropped.
+    pub async fn run(&self, agents: AgentCache, fleet_cache: &FleetCache) {
+        agents.synced().await;
+        // The senders live as long as the caches, so waiting cannot fail.
+        let _ = fleet_cache.synced().wait_for(|synced| *synced).await;
+        let (mut generation, mut fleets) = (agents.generation(), fleet_cache.objects());
+        loop {
+            tokio::select! {
+                _ = generation.changed() => {}
+                _ = fleets.changed() => {}
+                () = self.requested.notified() => {}
+            }
+            if self.latest.is_closed() {
+                self.latest.send_replace(None);
+                continue;
+            }
+            generation.mark_unchanged();
+            let (next, fleets, agents) =
+                (Instant::now() + MERGE_PERIOD, fleets.borrow_and_update().clone(), agents.all());
+            self.latest.send_replace(spawn_blocking(move || Arc::new(Overview::new(&fleets, &agents))).await.ok());
+            sleep_until(next).await;
+        }
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<Option<Arc<Overview>>> {
+        let mut viewer = self.latest.subscribe();
+        viewer.mark_changed();
+        viewer
+    }
+
+    /// Waits for an overview that this viewer has not seen.
+    pub(super) async fn next(&self, viewer: &mut watch::Receiver<Option<Arc<Overview>>>) -> Arc<Overview> {
+        loop {
+            // This cannot fail, because `self` owns the sender.
+            let _ = viewer.changed().await;
+            match viewer.borrow_and_update().clone() {
+                Some(overview) => return overview,
+                None => self.requested.notify_one(),
+            }
+        }
+    }
+}
