@@ -78,12 +78,25 @@ pub struct AgentState {
     pub last_audited: Option<(AccessOutcome, u32)>,
     /// Set while a user has denied or revoked the agent.
     pub denial: Option<AccessDenial>,
-    /// Until then, another replica may still report that it serves the agent with this instance UID.
-    pub suspended_until: Option<Box<Instant>>,
+    pub suspension: Option<Box<OfferSuspension>>,
     /// Whether the agent's fleet admits it, or requires an approval first.
     pub fleet_acceptance: Acceptance,
     /// Whether the status that a previous process or another replica wrote has been read.
     pub is_status_read: bool,
+}
+
+/// A period in which an agent gets no offers.
+pub struct OfferSuspension {
+    pub until: Instant,
+    pub cause: SuspensionCause,
+}
+
+#[derive(Eq, PartialEq)]
+pub enum SuspensionCause {
+    /// Another replica may still report that it serves the agent with this instance UID.
+    OtherReplica,
+    /// The agent has not finished its start.
+    Starting,
 }
 
 /// The instance UID of an agent before the operator assigned the current one. The certificate for the previous one
@@ -134,7 +147,7 @@ impl AgentState {
             approval: ApprovalWait::No,
             last_audited: None,
             denial: None,
-            suspended_until: None,
+            suspension: None,
             fleet_acceptance: Acceptance::Admitted,
             is_status_read: false,
         }
@@ -203,7 +216,8 @@ impl AgentState {
 
     /// Returns the connection settings of the agent's fleet.
     pub fn desired_connection_settings(&self) -> DesiredConnectionSettings<'_> {
-        if self.denial.is_some() || self.suspended_until.is_some() {
+        if self.denial.is_some() || self.suspension.as_ref().is_some_and(|it| it.cause == SuspensionCause::OtherReplica)
+        {
             return DesiredConnectionSettings::Undetermined;
         }
         self.assignment.desired_connection_settings(self.last_offered_revision())
@@ -212,7 +226,7 @@ impl AgentState {
     /// Returns the current offer for the agent.
     pub fn offer(&self) -> Offer {
         let certificate_requests = self.certificate_requests;
-        if self.acceptance() != Acceptance::Admitted || self.suspended_until.is_some() {
+        if self.acceptance() != Acceptance::Admitted || self.suspension.is_some() {
             // The agent can still request a certificate. The request waits, too (CSR-04).
             return Offer { certificate_requests, ..Offer::default() };
         }
@@ -241,7 +255,8 @@ impl AgentState {
     /// Returns when to check the agent again, unless something else happens before.
     pub fn deadline(&self) -> Option<Instant> {
         let settings = self.connection_settings.as_ref().and_then(|settings| settings.recheck_at);
-        let [command, suspension] = [&self.next_command_at, &self.suspended_until].map(|at| at.as_deref().copied());
+        let command = self.next_command_at.as_deref().copied();
+        let suspension = self.suspension.as_ref().map(|suspension| suspension.until);
         [self.session.deadline(), command, self.assignment.deadline(), settings, suspension].into_iter().flatten().min()
     }
 

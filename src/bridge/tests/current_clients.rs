@@ -1,4 +1,4 @@
-//! The OpAMP bridge of the OpenTelemetry operator, and the fields of OpAMP 0.19.
+//! The supervisor, the OpAMP bridge of the OpenTelemetry operator, and the fields of OpAMP 0.19.
 
 use std::time::Duration;
 
@@ -47,6 +47,22 @@ fn report(agent: &mut Agent, collectors: &[(&str, &'static str)]) -> AgentToServ
     let config_map = collectors.iter().map(|(name, body)| ((*name).into(), file(body))).collect();
     let effective_config = Some(EffectiveConfig { config_map: Some(AgentConfigMap { config_map }) });
     AgentToServer { effective_config, health: Some(health(collectors)), ..agent.report() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn starting_supervisor_gets_its_offer_when_it_reports_health_or_after_one_second() {
+    let replica = Replica::alone(vec![fleet("telemetry", "edge").giving("first")]);
+    let (socket, mut silent, mut poller) = (replica.open(), Agent::new(), Agent::new());
+    let first = |agent: &mut Agent| AgentToServer {
+        health: Some(ComponentHealth::default()),
+        sequence_num: 0,
+        ..agent.report()
+    };
+    assert_eq!(text(&socket.send_one(&first(&mut silent))), None);
+    assert_eq!(text(&replica.poll(&first(&mut poller))), None);
+    assert!(text(&replica.poll(&AgentToServer { health: Some(health(&[])), ..poller.heartbeat() })).is_some());
+    advance(Duration::from_secs(1)).await;
+    assert_eq!(socket.due().iter().map(text).collect::<Vec<_>>(), [Some("first".into())]);
 }
 
 #[tokio::test(start_paused = true)]

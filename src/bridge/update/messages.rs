@@ -9,7 +9,7 @@ use std::{
 use opamp::{
     InstanceUid,
     inbound::Inbound,
-    messages::AgentToServer,
+    messages::{AgentToServer, ComponentHealth},
     reports::{EffectiveConfigSummary, EffectiveConfigText, for_each_text},
     session::{Channel, ConnectionId, Session},
     violation::Violation,
@@ -20,6 +20,7 @@ use crate::{
     agent_status::{queue::Urgency, retention::valid_object},
     bridge::{
         actions::{AgentAction, ReportedText},
+        agent_state::{OfferSuspension, SuspensionCause},
         client::AgentClient,
         connections::Detachment,
         effective_config::{EffectiveConfigState, stores_texts},
@@ -31,6 +32,28 @@ use crate::{
 
 /// Maximum time that an agent's heartbeats take the fast path.
 const MAX_FAST_PATH: Duration = Duration::from_secs(3600);
+/// Maximum time that offers wait for a supervisor to finish its start.
+const START_PERIOD: Duration = Duration::from_secs(1);
+
+/// What a message shows about the start of a supervisor.
+#[derive(Clone, Copy)]
+enum SupervisorPhase {
+    /// Its first message has an empty health.
+    Starting,
+    /// It reports the health of its collector.
+    Started,
+    Unknown,
+}
+
+impl SupervisorPhase {
+    fn of(message: &AgentToServer) -> Self {
+        match &message.health {
+            Some(health) if *health != ComponentHealth::default() => Self::Started,
+            Some(_) if message.sequence_num == 0 => Self::Starting,
+            Some(_) | None => Self::Unknown,
+        }
+    }
+}
 
 impl AgentUpdate<'_> {
     /// Processes a message from an admitted client, and replies. Returns the rule that the message violates.
@@ -45,6 +68,7 @@ impl AgentUpdate<'_> {
             self.state.object = valid_object(&self.inputs.objects).cloned();
         }
         self.request_missing_text();
+        let phase = SupervisorPhase::of(&inbound.message);
         self.redact(&mut inbound.message);
         inbound.remote = Some(client.connection.remote);
         let has_components = inbound.message.available_components.is_some();
@@ -55,6 +79,7 @@ impl AgentUpdate<'_> {
         // This must precede the look-up of the offer, which depends on the client's identity.
         if processed.is_from_agent() {
             self.record_client(Some(client));
+            self.wait_for_start(phase);
         } else {
             self.state.candidates.retain(|candidate| candidate.channel() != client.channel());
             self.state.candidates.push(client.clone());
@@ -76,6 +101,19 @@ impl AgentUpdate<'_> {
             self.finish_reply(client.channel());
         }
         violation
+    }
+
+    /// Suspends the offers while a supervisor starts. It connects before it has set up its initial configuration. On a
+    /// busy machine, it then loses an offer of the first milliseconds, but still reports it as applied.
+    fn wait_for_start(&mut self, phase: SupervisorPhase) {
+        let (until, cause) = (self.now.instant + START_PERIOD, SuspensionCause::Starting);
+        let previous = self.state.suspension.take();
+        self.state.suspension = match phase {
+            SupervisorPhase::Starting => previous.or_else(|| Some(Box::new(OfferSuspension { until, cause }))),
+            // An agent that polls would otherwise wait for a whole interval.
+            SupervisorPhase::Started => previous.filter(|suspension| suspension.cause != cause),
+            SupervisorPhase::Unknown => previous,
+        };
     }
 
     /// Redacts the fleets' secrets, and the private keys that the operator generated for the agent.

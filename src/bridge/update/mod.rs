@@ -30,7 +30,7 @@ use opamp_server::CloseReason;
 
 use super::{
     actions::{AgentAction, AgentActions},
-    agent_state::AgentState,
+    agent_state::{AgentState, OfferSuspension, SuspensionCause},
     client::AgentClient,
     connections::Detachment,
     inputs::AgentInputs,
@@ -79,7 +79,7 @@ impl<'a> AgentUpdate<'a> {
         if state.status.is_released() {
             state.assignment.free_memory();
             state.prerequisites = None;
-            (state.connection_settings, state.approval, state.suspended_until) = (None, ApprovalWait::No, None);
+            (state.connection_settings, state.approval, state.suspension) = (None, ApprovalWait::No, None);
         }
         list.extend(urgency.filter(|_| state.status.is_ours()).map(AgentAction::WriteStatus));
         // An agent that polls gets what is due with its next reply.
@@ -178,7 +178,8 @@ impl<'a> AgentUpdate<'a> {
             AgentTransport::WebSocket => PONG_REPORT_TIMEOUT,
             AgentTransport::Http => POLL_REPORT_TIMEOUT,
         });
-        self.state.suspended_until = timeout.map(|timeout| Box::new(self.now.instant + timeout));
+        let (now, cause) = (self.now.instant, SuspensionCause::OtherReplica);
+        self.state.suspension = timeout.map(|timeout| Box::new(OfferSuspension { until: now + timeout, cause }));
     }
 }
 

@@ -29,7 +29,7 @@ impl AgentUpdate<'_> {
         };
         let hashes = |offer: Offer| OfferKind::ALL.map(|kind| offer.of(kind).map(|offer| offer.hash));
         let previous = hashes(self.state.offer());
-        self.state.suspended_until.take_if(|until| **until <= self.now.instant);
+        self.state.suspension.take_if(|suspension| suspension.until <= self.now.instant);
         self.refresh_assignment();
         self.refresh_prerequisites();
         self.refresh_connection_settings(presence.channel);
