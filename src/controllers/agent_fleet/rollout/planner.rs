@@ -205,7 +205,8 @@ impl RolloutPlanner<'_> {
         if failed > tolerated || !is_passed && self.timeout(concerned) <= self.now {
             self.stop();
             None
-        } else if self.are_agents_joining() {
+        } else if let Some(end) = self.end_of_join_period() {
+            self.deadline = self.deadline.into_iter().chain([end]).min();
             Some(FleetReason::Progressing)
         } else if let Some(threshold) = substitute(&self.rollout, concerned, self.now).filter(|_| self.may_add_agents())
         {
@@ -223,9 +224,9 @@ impl RolloutPlanner<'_> {
         }
     }
 
-    fn are_agents_joining(&self) -> bool {
+    fn end_of_join_period(&self) -> Option<Timestamp> {
         let start = self.rollout.started_at.as_ref().filter(|_| self.rollout.attempt == 1);
-        start.is_some_and(|start| self.now < after(start.0, JOIN_PERIOD))
+        start.map(|start| after(start.0, JOIN_PERIOD)).filter(|end| self.now < *end)
     }
 
     fn next_step(&self, concerned: &[ConcernedAgent]) -> NextStep {
