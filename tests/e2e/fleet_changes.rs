@@ -38,6 +38,11 @@ async fn matched_everywhere(scenario: &Scenario, operator: &Operator, status: &s
 /// What was written since the last look: the status and the labels of each Agent, none made or deleted.
 async fn each_was_written_twice(writes: &AgentWrites, swarm: &Swarm, case: &str) {
     let twice: BTreeMap<String, usize> = swarm.uids().await.into_iter().map(|uid| (uid, 2)).collect();
+    wait_for("the watch has seen all writes", TIMEOUT, async || {
+        let done = writes.so_far().changed.values().filter(|count| **count >= 2).count();
+        if done == COUNT { Ok(()) } else { Err(done.to_string()) }
+    })
+    .await;
     let seen = writes.so_far();
     writes.forget();
     assert_eq!(seen.created, BTreeMap::new(), "{case}: no Agent is created");

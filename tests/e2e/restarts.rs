@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::harness::{Reached, Scenario, fleet, remote_config, resources::collector_config, swarm::agents};
+use crate::harness::{Reached, Scenario, fleet, remote_config, resources::collector_config, swarm::agents, wait_for};
 
 const SOON: Duration = Duration::from_secs(10);
 
@@ -31,7 +31,14 @@ async fn writes_pending_agent_status_before_shutdown() {
     scenario.apply(&[fleet("edge").build()]);
     let swarm = agents(10, "edge").start(&operator.websocket());
     scenario.fleet_counts("edge", &[("healthy", 10)], SOON).await;
+    let received = async || operator.metric("opamp_operator_messages_received_total").await;
+    let before = received().await;
     swarm.fall_ill(&[0, 1, 2], "disk full").await;
+    wait_for("the reports have arrived", SOON, async || {
+        let count = received().await - before;
+        if count >= 3.0 { Ok(()) } else { Err(count.to_string()) }
+    })
+    .await;
     assert!(operator.terminate().await.success());
     let ill = scenario.list(crate::harness::Kind::Agent).await;
     let ill = ill.iter().filter(|agent| agent["status"]["health"]["healthy"] == false).count();

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::enrollment::{TOKEN, access, apply_fleet, enrollment_token};
 use crate::harness::{
     Kind, Operator, Reached, Scenario,
+    caller::Caller,
     swarm::{Swarm, agents},
     wait_for,
 };
@@ -72,8 +73,19 @@ async fn failures(swarms: &[Swarm]) -> Vec<usize> {
     failures
 }
 
-fn with_token(scenario: &Scenario, operators: &[Operator; 2], ca: &std::path::Path) -> Vec<Swarm> {
-    scenario.apply(&[enrollment_token("any-token", "a-token-for-any-fleet-0123456789", None)]);
+/// Waits until both replicas accept the token, so that no agent is refused at its start.
+async fn apply_token(scenario: &Scenario, operators: &[Operator; 2], ca: &std::path::Path, token: &str) {
+    scenario.apply(&[enrollment_token("any-token", token, None)]);
+    for operator in operators {
+        wait_for("the replica knows the token", SOON, async || {
+            Caller::new(operator.listen, ca).bearer(token).websocket().await.map(drop).map_err(|it| format!("{it:?}"))
+        })
+        .await;
+    }
+}
+
+async fn with_token(scenario: &Scenario, operators: &[Operator; 2], ca: &std::path::Path) -> Vec<Swarm> {
+    apply_token(scenario, operators, ca, "a-token-for-any-fleet-0123456789").await;
     let start = |operator: &Operator| {
         let swarm = agents(EACH, &name_of(operator)).trusting(ca);
         swarm.header("Authorization", "Bearer a-token-for-any-fleet-0123456789").start(&operator.websocket())
@@ -85,7 +97,7 @@ fn with_token(scenario: &Scenario, operators: &[Operator; 2], ca: &std::path::Pa
 async fn denied_agents_and_deleted_tokens_lose_access_on_all_replicas() {
     let (scenario, operators) = replicas("tokens").await;
     let ca = scenario.ca().await;
-    let swarms = with_token(&scenario, &operators, &ca);
+    let swarms = with_token(&scenario, &operators, &ca).await;
     for swarm in &swarms {
         swarm.all(Reached::running("v1"), SOON).await;
     }
@@ -122,7 +134,7 @@ async fn all_replicas_reject_certificates_of_a_removed_ca() {
             agents(EACH, &name_of(operator)).trusting(&ca).header("Authorization", &format!("Bearer {TOKEN}-any"));
         swarm.asking_for_certificates().start(&operator.websocket())
     };
-    scenario.apply(&[enrollment_token("any-token", &format!("{TOKEN}-any"), None)]);
+    apply_token(&scenario, &operators, &ca, &format!("{TOKEN}-any")).await;
     let swarms: Vec<Swarm> = operators.iter().map(start).collect();
     for swarm in &swarms {
         swarm.all(Reached::certified(), SOON).await;

@@ -197,9 +197,12 @@ async fn rollout_waits_if_all_agents_are_offline_and_completes_if_30_percent_are
     run_command(&scenario, &reason(&scenario, "AwaitingContinue").await);
     reason(&scenario, "Completed").await;
     scenario.fleet_counts("edge", &[("matched", 10), ("connected", 7), ("upToDate", 7)], MINUTE).await;
-    let metrics = operator.metrics().await;
     for sample in [r#"fleet="edge",reason="Completed"} 1"#, r#"fleet="edge",state="UpToDate"} 7"#] {
-        assert!(metrics.contains(sample), "{sample} in {metrics}");
+        wait_for(sample, MINUTE, async || {
+            let metrics = operator.metrics().await;
+            if metrics.contains(sample) { Ok(()) } else { Err(metrics) }
+        })
+        .await;
     }
     swarm.come_back(&all[7..]).await;
     scenario.fleet_counts("edge", &[("upToDate", 10)], MINUTE).await;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::harness::{
-    Operator, Reached, Scenario, Swarm, changes::everything_but_leases, fleet, remote_config,
+    Kind, Operator, Reached, Scenario, Swarm, changes::everything_but_leases, fleet, remote_config,
     resources::collector_config, swarm::agents, system::processor_seconds,
 };
 
@@ -19,6 +19,8 @@ async fn settled(scenario: &Scenario, operator: &Operator) -> Swarm {
     let swarm = swarm.start(&operator.websocket());
     swarm.all(Reached::running("version one"), TIMEOUT).await;
     scenario.fleet_counts("edge", &[("matched", COUNT), ("upToDate", COUNT)], TIMEOUT).await;
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), TIMEOUT).await;
+    scenario.condition((Kind::RemoteConfig, "base"), ("Ready", "True", "Valid"), TIMEOUT).await;
     operator.settles(TIMEOUT).await;
     swarm
 }
@@ -67,6 +69,8 @@ async fn thousand_agents_cause_no_writes_while_idle_and_apply_changes_in_time() 
 }
 
 async fn assert_no_writes_while_idle(scenario: &mut Scenario, operator: &mut Operator, swarm: &Swarm) {
+    // Events follow the last change of a status.
+    operator.runs_for(Duration::from_secs(2)).await;
     let heartbeats = operator.metric("opamp_operator_messages_received_total").await;
 
     let before = everything_but_leases(scenario).await;

@@ -3,8 +3,9 @@
 use std::{
     fs,
     io::Write,
-    net::{Ipv4Addr, SocketAddr, TcpListener},
+    net::{Ipv4Addr, SocketAddr, TcpStream},
     process::{Command, Stdio},
+    sync::atomic::{AtomicU32, Ordering},
 };
 
 /// Runs a program and returns its output, or its error output if it fails.
@@ -65,10 +66,17 @@ pub fn processor_seconds(pid: u32) -> f64 {
     ticks / 100.0
 }
 
-/// A loopback address with a free port. The listener is closed at once. The kernel assigns ephemeral ports
-/// in turn, so no other process gets this one before it is used.
+/// A loopback address that no other test gets. Its port is below those that the control plane and the kernel choose,
+/// so it stays free during a restart.
 pub fn free_address() -> SocketAddr {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr()).expect("a free port")
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    loop {
+        let port = 11_000 + (std::process::id() % 18 * 500 + NEXT.fetch_add(1, Ordering::Relaxed)) % 9_000;
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, u16::try_from(port).expect("a port")));
+        if TcpStream::connect(address).is_err() {
+            return address;
+        }
+    }
 }
 
 /// Lets this process open as many descriptors as it may.
