@@ -18,7 +18,7 @@ const COMMAND_FILES: &[&str] = &["/commands.rs", "/restart.rs", "agent_summary/r
 fn at_most_six_shared_files_have_code_for_one_kind() {
     let mut files = rust_files();
     // The schema of the custom resources must declare the fields, conditions and reasons of all kinds.
-    files.retain(|(path, _)| !path.contains("tests") && !path.starts_with("src/api/"));
+    files.retain(|(path, _)| !path.contains("tests") && !path.contains("/fuzz/") && !path.starts_with("src/api/"));
     for (words, own) in KINDS {
         let shared = files.iter().filter(|(path, _)| !own.iter().any(|part| path.contains(part)));
         let naming = shared.filter(|(_, text)| code(text).any(|line| words.iter().any(|word| line.contains(word))));

@@ -12,7 +12,9 @@ use prost::Message as _;
 use crate::{
     InstanceUid,
     inbound::{Inbound, decode},
-    messages::{AgentCapabilities as Capability, AgentRemoteConfig, ConnectionSettingsOffers, ServerToAgent},
+    messages::{
+        AgentCapabilities as Capability, AgentRemoteConfig, ConnectionSettingsOffers, CustomMessage, ServerToAgent,
+    },
     offers::{CertificateRequests, EncodedOffer, Offer, OfferHash},
     session::{CertificateAnswer, Channel, ConnectionId, Effects, OneTimeMessage, Session},
     time::Now,
@@ -32,7 +34,7 @@ pub fn session(mut input: &[u8]) {
         match kind {
             1 => offer = numbered_offer(argument),
             2 => session.reoffer(),
-            3 => session.enqueue(OneTimeMessage::NewUid),
+            3 => session.enqueue(numbered_message(argument)),
             4 => session.answer_certificate_request(CertificateAnswer::Refused("refused".into())),
             _ => {}
         }
@@ -53,6 +55,15 @@ pub fn session(mut input: &[u8]) {
         let is_reply = !(1..=8).contains(&kind);
         assert!(is_reply || effects.send.iter().all(|(to, _)| *to != Channel::Http), "HTTP-02: no push over HTTP");
         check_messages(effects, &session);
+    }
+}
+
+fn numbered_message(number: u8) -> OneTimeMessage {
+    match number % 4 {
+        0 => OneTimeMessage::NewUid,
+        1 => OneTimeMessage::Reidentify(InstanceUid::from_wire(&[0x0c; 16]).unwrap()),
+        2 => OneTimeMessage::Restart,
+        _ => OneTimeMessage::Custom(CustomMessage::default()),
     }
 }
 
