@@ -101,6 +101,11 @@ impl Session {
     pub(super) fn cancel_for_connection(&mut self) {
         self.cancel(|message| matches!(message, OneTimeMessage::Custom(_)));
         self.queue.iter_mut().for_each(|queue| queue.custom_capabilities = None);
+        self.free_empty_queue();
+    }
+
+    fn free_empty_queue(&mut self) {
+        self.queue.take_if(|it| it.waiting.is_empty() && it.last_reply.is_none() && it.custom_capabilities.is_none());
     }
 
     /// Returns the next urgent message for the connected agent.
@@ -146,7 +151,7 @@ impl Session {
             Some(OneTimeMessage::NewUid | OneTimeMessage::Reidentify(_) | OneTimeMessage::CertificateRefusal(_))
             | None => {}
         }
-        self.queue.take_if(|it| it.waiting.is_empty() && it.last_reply.is_none() && it.custom_capabilities.is_none());
+        self.free_empty_queue();
         (added != ServerToAgent::default()).then(|| Box::new(added))
     }
 

@@ -68,3 +68,11 @@ fn session_takes_at_most_560_bytes_and_allocates_only_for_the_offers_that_it_get
     let sizes = (size_of::<Session>(), size_of::<OfferHistory>());
     assert!(sizes.0 <= 560 && sizes.1 <= 120, "{sizes:?}");
 }
+
+#[test]
+fn disconnect_frees_the_queue_of_the_connection() {
+    let mut session = SessionHarness::known(socket(1)).session;
+    assert!(session.set_custom_capabilities(["com.example".to_owned()].iter()));
+    let _ = session.disconnect(Now { instant: Instant::now(), wall: Timestamp::UNIX_EPOCH });
+    assert!(session.queue.is_none());
+}
