@@ -304,3 +304,16 @@ async fn set_fails_with_a_reason_if_the_agent_ignores_all_offers() {
     let expected = "InstallFailed: the packages failed: the offer was sent 6 times, but the agent reports no result";
     assert_eq!(installer.condition(&replica).await, expected);
 }
+
+#[tokio::test(start_paused = true)]
+async fn rollback_pushes_the_packages_after_it_gives_up_the_configuration() {
+    let replica = Replica::alone(edge(&["1", "2"]));
+    let mut installer = Installer::up_to_date(&replica).await;
+    installer.change(&replica, &["1", "2", "1"]).await;
+    for is_repeated in [true, true, true, true, true, false] {
+        assert_eq!(installer.socket.pushed(), []);
+        advance(Duration::from_secs(1_000)).await;
+        assert_eq!(text(&installer.socket.send_one(&installer.agent.heartbeat())).is_some(), is_repeated);
+    }
+    assert_eq!(only_packages(installer.socket.pushed().remove(0)).packages[""].version, "1");
+}

@@ -96,9 +96,13 @@ impl AgentUpdate<'_> {
             self.receive_request(request);
         }
         let offer = self.state.offer();
+        // A reply that takes the offer contains what is due so far. It can make more due.
+        let was_due = std::mem::take(&mut self.needs_push);
         let violation = self.apply(|session, now| session.answer(processed, &offer, now));
         if takes_offer && self.state.session.channel() == Some(client.channel()) {
             self.finish_reply(client.channel());
+        } else {
+            self.needs_push |= was_due;
         }
         violation
     }
@@ -131,7 +135,7 @@ impl AgentUpdate<'_> {
 
     /// Updates the status of an agent that stays connected, and decides whether its heartbeats take the fast path.
     fn finish_reply(&mut self, channel: Channel) {
-        self.needs_push = self.state.session.needs_push_after_reply();
+        self.needs_push |= self.state.session.needs_push_after_reply();
         let remote = self.state.remote_session(&self.inputs.settings.owner);
         if channel == Channel::Http && self.state.object.is_some() && self.state.status.reclaim(remote) {
             self.write(Urgency::Connection);
@@ -141,7 +145,7 @@ impl AgentUpdate<'_> {
         }
         let is_acknowledged = matches!(&*self.actions.replies, [reply] if reply.is_acknowledgement());
         let is_settled = self.state.status.is_ours() && matches!(self.state.approval, ApprovalWait::No);
-        if is_acknowledged && is_settled && !self.request_missing_text() {
+        if is_acknowledged && is_settled && !self.needs_push && !self.request_missing_text() {
             self.state.fast_path_until = Some(self.next_change().unwrap_or(self.now.instant + MAX_FAST_PATH));
         }
     }
@@ -161,8 +165,8 @@ impl AgentUpdate<'_> {
             self.refresh();
             self.request_missing_text();
             let offer = self.state.offer();
-            self.apply(|session, now| session.push(&offer, now));
             self.needs_push = false;
+            self.apply(|session, now| session.push(&offer, now));
         }
     }
 
