@@ -2417,7 +2417,7 @@ spec:
                   withheld:
                     description: |-
                       Why the operator does not offer the settings, or only a part of them.
-                      A rollout waits for such an agent.
+                      A rollout that changes the settings waits for such an agent.
                     maxLength: 4096
                     type: string
                 type: object
@@ -2796,7 +2796,8 @@ spec:
                     maxLength: 64
                     type: string
                   restartedAt:
-                    description: When the operator noticed the last restart.
+                    description: When the operator noticed the last restart that `restarts`
+                      counts.
                     format: date-time
                     type: string
                   restarts:
@@ -2808,7 +2809,9 @@ spec:
                     minimum: 0
                     type: integer
                   since:
-                    description: When the fleet assigned the revision.
+                    description: |-
+                      When the fleet assigned the revision. A requested restart and the release
+                      of withheld connection settings renew this time, and so the soak.
                     format: date-time
                     type: string
                   wasUnhealthy:

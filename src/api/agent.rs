@@ -323,7 +323,7 @@ pub struct AgentConnectionSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<FailedConfigStatus>,
     /// Why the operator does not offer the settings, or only a part of them.
-    /// A rollout waits for such an agent.
+    /// A rollout that changes the settings waits for such an agent.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 4096))]
     pub withheld: String,

@@ -375,7 +375,8 @@ pub struct AssignedRevision {
     /// A new attempt assigns the same revision again.
     #[schemars(range(min = 0))]
     pub epoch: i64,
-    /// When the fleet assigned the revision.
+    /// When the fleet assigned the revision. A requested restart and the release
+    /// of withheld connection settings renew this time, and so the soak.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Time>,
     /// True if the agent was unhealthy before it got the revision. The rollout
@@ -392,7 +393,7 @@ pub struct AssignedRevision {
     /// restarts. `restarts` does not count that restart.
     #[serde(default, skip_serializing_if = "is_default")]
     pub expects_restart: bool,
-    /// When the operator noticed the last restart.
+    /// When the operator noticed the last restart that `restarts` counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarted_at: Option<Time>,
 }

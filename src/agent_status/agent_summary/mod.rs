@@ -144,6 +144,8 @@ pub struct ConnectionSettingsSummary {
     pub last_reported: Option<Box<[u8]>>,
     /// The failed settings. The operator does not offer them again by itself.
     pub failed: Option<Box<[u8]>>,
+    /// Whether the operator withholds the settings, or a part of them.
+    pub is_withheld: bool,
 }
 
 /// A certificate that was issued to an agent.
@@ -202,7 +204,7 @@ pub struct RevisionSummary {
     pub fleet_uid: Arc<str>,
     /// The fleet's epoch when it assigned the revision.
     pub epoch: i64,
-    /// When the fleet assigned the revision, or when the agent last got a prerequisite or restarted with it.
+    /// When the fleet assigned the revision, or when the agent last restarted or got a withheld part of it.
     pub undisturbed_since: Timestamp,
     /// Whether the agent was unhealthy before it got the revision.
     pub was_unhealthy: bool,
@@ -215,6 +217,14 @@ impl AgentSummary {
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.connected.as_ref().is_some_and(|condition| condition.status == ConditionStatus::True)
+    }
+
+    /// Returns the progress of an agent that also needs the settings that the operator withholds.
+    #[must_use]
+    pub fn progress_with_settings(&self) -> &OfferProgress {
+        let is_withheld = self.connection_settings.as_ref().is_some_and(|settings| settings.is_withheld);
+        let is_idle = matches!(self.progress, OfferProgress::Applied | OfferProgress::Unanswered);
+        if is_withheld && is_idle { &OfferProgress::Connecting } else { &self.progress }
     }
 
     /// Returns whether the agent has announced its disconnect.
@@ -294,7 +304,7 @@ impl RevisionSummary {
         let AssignedRevision { hash, fleet_uid, epoch, since, was_unhealthy, restarts, restarted_at, .. } = revision;
         let (hash, fleet_uid) = (interner.intern(&hash), interner.intern(&fleet_uid));
         let changes = prerequisites().filter_map(|(_, it)| Some(find(conditions, it)?.last_transition_time.clone()));
-        let undisturbed_since = restarted_at.or(since).max(changes.max()).map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+        let undisturbed_since = restarted_at.max(since).max(changes.max()).map_or(Timestamp::UNIX_EPOCH, |time| time.0);
         Self { hash, fleet_uid, epoch, undisturbed_since, was_unhealthy, restarts }
     }
 }
@@ -305,6 +315,7 @@ impl From<AgentConnectionSettings> for ConnectionSettingsSummary {
         Self {
             offered: settings.offered.as_deref().and_then(hash),
             last_reported: settings.last_reported.as_deref().and_then(parse_hex),
+            is_withheld: !settings.withheld.is_empty(),
             failed: settings.failed.and_then(|failed| parse_hex(&failed.hash)),
         }
     }

@@ -21,7 +21,7 @@ pub enum OfferProgress {
     Unanswered,
     /// It is applying an offer.
     Applying,
-    /// It is trying connection settings, or the operator withholds them. The cause may be a rotated credential, and the
+    /// It is trying connection settings, or waits for withheld ones. The cause may be a rotated credential, and the
     /// status does not say since when.
     Connecting,
     /// An offer has failed, or cannot be made.
@@ -57,12 +57,11 @@ impl OfferProgress {
         let settings = status.connection_settings.as_ref().filter(|settings| reports && settings.offered.is_some());
         let failed =
             settings.and_then(|it| it.failed.as_ref().filter(|failed| Some(&failed.hash) == it.offered.as_ref()));
-        let is_withheld = status.connection_settings.as_ref().is_some_and(|it| !it.withheld.is_empty());
         if let Some(failed) = failed {
             Self::refused("ConnectionSettingsFailed", &failed.error, Some(failed.at.0))
         } else if kinds.iter().flat_map(|rules| rules.unfinished).find_map(find).is_some() {
             Self::Applying
-        } else if is_withheld || settings.is_some_and(|it| it.status.as_deref() == Some("Applying")) {
+        } else if settings.is_some_and(|it| it.status.as_deref() == Some("Applying")) {
             Self::Connecting
         } else if find(&AgentReason::Pending).is_some() || settings.is_some_and(|it| it.offered != it.last_reported) {
             Self::Unanswered
@@ -110,8 +109,7 @@ mod tests {
                 json!({"offered": "aa", "lastReported": "aa", "status": "Applying"}),
                 OfferProgress::Connecting,
             ),
-            ("Applied", json!({"withheld": "why"}), OfferProgress::Connecting),
-            ("Applied", json!({"offered": "aa", "lastReported": "aa", "withheld": "why"}), OfferProgress::Connecting),
+            ("Applied", json!({"withheld": "why"}), OfferProgress::Applied),
             ("Pending", json!(null), OfferProgress::Unanswered),
             ("Applying", json!(null), OfferProgress::Applying),
             ("ComponentMissing", json!(null), OfferProgress::refused("ComponentMissing", "why", None)),

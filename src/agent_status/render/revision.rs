@@ -5,7 +5,10 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
-    agent_status::{agent_view::AgentView, offers::prerequisites},
+    agent_status::{
+        agent_view::{AgentView, ConnectionSettingsView},
+        offers::prerequisites,
+    },
     api::{
         agent::AgentStatus,
         condition::{ConditionStatus, ConditionType, find},
@@ -37,9 +40,22 @@ pub(super) fn revision(view: &AgentView, previous: &AgentStatus, now: Timestamp)
     let was_updating = was_false(ConditionType::ConfigApplied) || prerequisites().any(|(_, it)| was_false(it));
     let has_restarted = before.is_some_and(|before| before < started);
     let is_requested = has_restarted && std::mem::take(&mut kept.expects_restart);
-    if has_restarted && !was_updating {
-        let last = kept.restarted_at.replace(Time(now)).filter(|last| now.duration_since(last.0) < RESTART_WINDOW);
-        kept.restarts = last.map_or(0, |_| kept.restarts).saturating_add((!is_requested).into());
+    let has_crashed = has_restarted && !was_updating && !is_requested;
+    let starts_again = is_requested || releases_settings(view, previous);
+    let is_recent = kept.restarted_at.as_ref().is_some_and(|last| now.duration_since(last.0) < RESTART_WINDOW);
+    if (has_crashed || starts_again) && !is_recent {
+        kept.restarts = 0;
+    }
+    if has_crashed {
+        (kept.restarts, kept.restarted_at) = (kept.restarts.saturating_add(1), Some(Time(now)));
+    }
+    if starts_again {
+        kept.since = Some(Time(now));
     }
     Some(kept)
+}
+
+fn releases_settings(view: &AgentView, previous: &AgentStatus) -> bool {
+    let was_withheld = previous.connection_settings.as_ref().is_some_and(|it| !it.withheld.is_empty());
+    was_withheld && matches!(view.connection_settings, ConnectionSettingsView::Offered(_))
 }

@@ -162,7 +162,17 @@ async fn previous_certificate_authenticates_the_new_uid() {
 async fn requested_restart_does_not_count_as_a_crash() {
     let replica = Replica::alone(vec![edge()]);
     let (socket, mut agent) = join(&replica, Agent::new(), ACCEPTS_RESTART);
-    for (started, is_requested, crashes) in [(1, false, 0), (2, true, 0), (3, false, 1), (4, true, 1), (5, false, 2)] {
+    for (started, minutes_later, is_requested, crashes) in [
+        (1, 0, false, 0),
+        (2, 0, true, 0),
+        (3, 0, false, 1),
+        (4, 9, true, 1),
+        (5, 9, false, 1),
+        (6, 0, true, 1),
+        (7, 0, false, 2),
+        (8, 11, true, 0),
+    ] {
+        advance(Duration::from_secs(60 * minutes_later)).await;
         if is_requested {
             request(&replica, &agent, "restart", &format!("2020-01-01T12:00:0{started}Z")).await;
         }

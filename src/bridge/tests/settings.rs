@@ -277,11 +277,15 @@ async fn missing_secret_value_withholds_the_settings_with_a_reason() {
     replica.settled().await;
     let why = "ConnectionSettings edge: key header of Secret token is missing or invalid";
     assert_eq!(shown(&replica, &agent).withheld, why);
+    advance(Duration::from_secs(5)).await;
+    let since = || replica.status(agent.uid).revision.unwrap().since;
+    let withheld_since = since();
     replica.publish(plain("Bearer token-canary"));
     assert!(socket.due().iter().find_map(settings).is_some());
     advance(Duration::from_secs(5)).await;
     replica.settled().await;
     assert_eq!(shown(&replica, &agent).withheld, "");
+    assert!(since() > withheld_since, "the soak starts again");
 }
 
 #[tokio::test(start_paused = true)]

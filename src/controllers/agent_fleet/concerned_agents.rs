@@ -6,7 +6,7 @@ use std::{collections::HashMap, sync::Arc};
 use opamp::{InstanceUid, offers::OfferHash, text::shorten};
 
 use crate::{
-    agent_status::agent_summary::{AgentSummary, FAILURE_LIMIT, InternedAttributes},
+    agent_status::agent_summary::{AgentSummary, FAILURE_LIMIT, InternedAttributes, OfferProgress},
     api::rollout::RolloutStatus,
     fleets::{Bucket, LoadedRevision, offers::remote_config::OfferResult},
     revisions::revision::SecretContent,
@@ -17,11 +17,18 @@ use crate::{
 pub struct ConcernedAgent {
     pub agent: Arc<AgentSummary>,
     pub bucket: Bucket,
+    /// Whether the update changes a section of the connection settings that the agent accepts.
+    pub gets_settings: bool,
     /// Why the files of the update cannot be offered to the agent.
     pub error: Option<Arc<str>>,
 }
 
 impl ConcernedAgent {
+    /// Returns what the agent has done with the update. Withheld settings matter only if the update changes them.
+    pub fn progress(&self) -> &OfferProgress {
+        if self.gets_settings { self.agent.progress_with_settings() } else { &self.agent.progress }
+    }
+
     /// Returns the number that the threshold of this rollout is compared with.
     pub fn position(&self, rollout: &RolloutStatus) -> Bucket {
         self.bucket.canaries_first(rollout.selector.as_ref(), |key| self.agent.attributes.get(key))
@@ -67,11 +74,13 @@ impl RevisionComparison {
             let gets_files = agent.accepts_remote_config && files.is_changed;
             let (current, next) = (self.current.as_ref().map(|it| it.without_files()), self.update.without_files());
             let gets_more = next.has_new_prerequisites(current, agent.capabilities, |key| agent.attributes.get(key));
-            if gets_files || gets_more || sections.iter().any(|section| agent.capabilities.has(*section)) {
+            let gets_settings = sections.iter().any(|section| agent.capabilities.has(*section));
+            if gets_files || gets_more || gets_settings {
                 let (bucket, error) = (Bucket::of(&agent.uid, fleet_uid, &update), files.error.clone());
                 concerned.push(ConcernedAgent {
                     agent: Arc::clone(agent),
                     bucket,
+                    gets_settings,
                     error: error.filter(|_| gets_files),
                 });
             }
@@ -150,6 +159,7 @@ mod tests {
             agent["status"]["capabilities"] = json!([capability]);
             let concerned = comparison.concerned(&AgentCache::with_agents([agent]).all(), "edge-uid");
             assert_eq!(concerned.first().map(|member| member.error.is_some()), has_error, "{case}");
+            assert!(concerned.iter().all(|member| !member.gets_settings), "{case}");
         }
     }
 

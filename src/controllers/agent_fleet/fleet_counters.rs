@@ -36,6 +36,7 @@ pub struct FleetCounters {
     /// The first failures, ordered by the name of the Agent, so that each count selects the same ones.
     pub failures: Vec<AgentFailure>,
     /// The number of members that could refuse an offer: they accept offers, and were connected within the last minute.
+    /// Members that take only settings do not raise it while other members refuse their revision.
     pub present: i64,
     /// The number of other members that refuse their revision, and examples of them.
     absent_refusals: (i64, Vec<AgentFailure>),
@@ -61,9 +62,8 @@ impl FleetCounters {
             (status_rules(kind).count)(counts, reason);
         }
         counts.unsupported += i64::from(!agent.accepts_remote_config);
-        let accepts_prerequisite = prerequisites().any(|(kind, _)| kind.is_accepted_with(agent.capabilities));
         let takes_settings = agent.accepts_connection_settings || is_offered_settings(agent);
-        if !agent.accepts_remote_config && !takes_settings && !accepts_prerequisite {
+        if !takes_settings && !takes_more_than_settings(agent) {
             return;
         }
         let reported = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == *fleet_uid);
@@ -80,6 +80,15 @@ impl FleetCounters {
             add_failure(failures, agent, refusal.reason, &refusal.message);
         }
     }
+
+    /// A fleet must not become ready because all agents have exited with an error.
+    fn has_only_absent_refusals(&self) -> bool {
+        self.counts.up_to_date == 0 && self.counts.failed == 0 && self.absent_refusals.0 > 0
+    }
+}
+
+fn takes_more_than_settings(agent: &AgentSummary) -> bool {
+    agent.accepts_remote_config || prerequisites().any(|(kind, _)| kind.is_accepted_with(agent.capabilities))
 }
 
 fn runs_its_revision(agent: &AgentSummary) -> bool {
@@ -90,7 +99,8 @@ fn runs_its_revision(agent: &AgentSummary) -> bool {
     } else if agent.accepts_remote_config {
         is_true(agent.config_applied.as_ref())
     } else {
-        has(ConditionStatus::True) || is_offered_settings(agent) && agent.progress == OfferProgress::Applied
+        has(ConditionStatus::True)
+            || is_offered_settings(agent) && *agent.progress_with_settings() == OfferProgress::Applied
     }
 }
 
@@ -134,13 +144,24 @@ pub fn count(
 ) -> FleetCounters {
     let mut counters = FleetCounters::default();
     (counters.counts.pending_approval, counters.counts.unhealthy) = (Some(0), Some(0));
+    // Members that take only settings prove nothing about the rest of a revision.
+    let mut configured = FleetCounters::default();
     for agent in members {
         let revision = offered.for_agent(&agent.uid, |key| agent.attributes.get(key), fleet_uid, String::clone);
         counters.add(agent, fleet_uid, revision, now);
+        if takes_more_than_settings(agent) {
+            configured.add(agent, fleet_uid, revision, now);
+        }
     }
-    // A fleet must not become ready because all agents have exited with an error.
-    if counters.counts.up_to_date == 0 && counters.counts.failed == 0 {
-        (counters.counts.failed, counters.failures) = std::mem::take(&mut counters.absent_refusals);
+    if configured.counts.failed > 0 || configured.has_only_absent_refusals() {
+        counters.present = configured.present;
+    }
+    if counters.has_only_absent_refusals() || configured.has_only_absent_refusals() {
+        let (absent, examples) = std::mem::take(&mut counters.absent_refusals);
+        counters.counts.failed += absent;
+        counters.failures.extend(examples);
+        counters.failures.sort_by(|a, b| a.agent.cmp(&b.agent));
+        counters.failures.truncate(MAX_FAILURES);
     }
     counters
 }
@@ -277,12 +298,26 @@ pub mod tests {
             (json!(null), 0, 0),
             (json!({"offered": hash}), 0, 0),
             (json!({"offered": hash, "lastReported": hash}), 1, 0),
+            (json!({"offered": hash, "lastReported": hash, "withheld": "why"}), 0, 0),
             (json!({"offered": hash, "failed": {"hash": hash, "error": "no route", "at": SINCE}}), 0, 1),
         ] {
             let mut agent = with(member(1), 2, "Unknown", "Unsupported");
             agent["status"]["capabilities"] = json!(["ReportsOwnLogs", "ReportsConnectionSettingsStatus"]);
             agent["status"]["connectionSettings"] = settings.clone();
             assert_eq!(numbers(vec![agent]), [1, 1, 1, up_to_date, failed, 1], "{settings}");
+        }
+    }
+
+    #[test]
+    fn agent_that_takes_only_settings_hides_no_refused_configuration() {
+        let mut other = with(member(2), 2, "Unknown", "Unsupported");
+        other["status"]["capabilities"] = json!(["ReportsOwnLogs"]);
+        other["status"]["connectionSettings"] = json!({"offered": "ab".repeat(32)});
+        let refusing = with(member(1), 2, "False", "ConfigFailed");
+        let exited = with(refusing.clone(), 1, "False", "AgentDisconnected");
+        for (agent, expected) in [(member(1), (2, 0, 2)), (refusing, (1, 1, 1)), (exited, (1, 1, 0))] {
+            let FleetCounters { counts, present, .. } = counters(vec![agent, other.clone()]);
+            assert_eq!((counts.up_to_date, counts.failed, present), expected);
         }
     }
 }

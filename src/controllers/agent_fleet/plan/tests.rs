@@ -76,6 +76,7 @@ impl World {
         let concerned = |agent: &Arc<AgentSummary>| ConcernedAgent {
             agent: Arc::clone(agent),
             bucket: Bucket::of(&agent.uid, "", ""),
+            gets_settings: false,
             error: None,
         };
         let concerned: Vec<_> = self.members.iter().map(concerned).collect();

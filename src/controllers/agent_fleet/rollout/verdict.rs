@@ -82,7 +82,9 @@ impl StepCriteria<'_> {
                 Some(error) if self.rollout.step_number() == 0 && member.agent.is_connected() => {
                     AgentVerdict::Failed(AgentReason::TemplateFailed.declaration().name, error)
                 }
-                _ if threshold.includes(member.position(self.rollout)) => self.verdict(&member.agent),
+                _ if threshold.includes(member.position(self.rollout)) => {
+                    self.verdict(&member.agent, member.progress())
+                }
                 Some(_) | None => AgentVerdict::NotCounted,
             };
             match verdict {
@@ -102,7 +104,7 @@ impl StepCriteria<'_> {
         all
     }
 
-    fn verdict<'a>(&self, agent: &'a AgentSummary) -> AgentVerdict<'a> {
+    fn verdict<'a>(&self, agent: &'a AgentSummary, progress: &OfferProgress) -> AgentVerdict<'a> {
         let offered = agent.revision.as_ref().filter(|revision| {
             (&*revision.hash, &*revision.fleet_uid) == (self.update, self.fleet_uid)
                 && revision.epoch >= self.rollout.attempt
@@ -111,7 +113,7 @@ impl StepCriteria<'_> {
         let is_new = agent.created > self.rollout.step_started_at.as_ref().map(|time| time.0);
         let has_joined = agent.created > self.rollout.started_at.as_ref().map(|time| time.0);
         let verdict = match offered {
-            Some(revision) => self.refusal(agent, revision).unwrap_or_else(|| self.progress(agent, revision)),
+            Some(revision) => self.refusal(agent, revision).unwrap_or_else(|| self.progress(agent, revision, progress)),
             None if agent.is_connected() => AgentVerdict::Pending(self.timeout),
             None => AgentVerdict::NotCounted,
         };
@@ -120,7 +122,7 @@ impl StepCriteria<'_> {
                 AgentVerdict::NotCounted
             }
             AgentVerdict::Pending(_) if is_new => AgentVerdict::NotCounted,
-            AgentVerdict::Pending(_) if self.timeout <= self.now && agent.progress == OfferProgress::Connecting => {
+            AgentVerdict::Pending(_) if self.timeout <= self.now && *progress == OfferProgress::Connecting => {
                 AgentVerdict::Failed(DEADLINE_EXCEEDED, "the agent lacks its settings; see status.connectionSettings")
             }
             AgentVerdict::Pending(_) if self.timeout <= self.now => {
@@ -142,7 +144,12 @@ impl StepCriteria<'_> {
         Some(if is_old { self.once(revision.undisturbed_since, self.progress_deadline, failed) } else { failed })
     }
 
-    fn progress(&self, agent: &AgentSummary, revision: &RevisionSummary) -> AgentVerdict<'static> {
+    fn progress(
+        &self,
+        agent: &AgentSummary,
+        revision: &RevisionSummary,
+        progress: &OfferProgress,
+    ) -> AgentVerdict<'static> {
         let health = agent.healthy.as_ref().filter(|_| !revision.was_unhealthy);
         let is_unhealthy = health.is_some_and(|health| health.status == ConditionStatus::False);
         let changes = [health, agent.config_applied.as_ref()].into_iter().flatten().map(|condition| condition.since);
@@ -151,7 +158,7 @@ impl StepCriteria<'_> {
         let late = |since, why| self.once(since, self.progress_deadline, AgentVerdict::Failed(DEADLINE_EXCEEDED, why));
         let silence = silence_period(agent, self.rollout);
         if let Some(left) = agent.connected.as_ref().filter(|_| !agent.is_connected()).map(|it| it.since) {
-            let was_working = agent.progress == OfferProgress::Applied && !is_unhealthy;
+            let was_working = *progress == OfferProgress::Applied && !is_unhealthy;
             let has_soaked = |soak: Duration| was_working && (soak.is_zero() || after(since, soak + silence) <= left);
             let has_left_before = self.rollout.step_started_at.as_ref().is_some_and(|start| left < start.0);
             return if has_left_before && has_soaked(self.shortest_soak) {
@@ -165,7 +172,7 @@ impl StepCriteria<'_> {
                 late(left, "the agent disconnected after it was offered the update")
             };
         }
-        match agent.progress {
+        match progress {
             _ if is_unhealthy => late(since, "the agent is unhealthy; see its status.health"),
             OfferProgress::Applied => self.once(since, self.soak + silence, AgentVerdict::Succeeded),
             OfferProgress::Connecting => AgentVerdict::Pending(self.timeout),

@@ -269,3 +269,13 @@ fn requested_instance_uid_loses_no_agent_and_hides_no_refusal() {
         assert_eq!((fleet.run(700), fleet.received[update].len() == 1), (expected, expected == RolledBack), "{update}");
     }
 }
+
+#[test]
+fn withheld_settings_stop_only_an_update_that_changes_them() {
+    for (update, expected) in [("files", Completed), ("settings", RolledBack)] {
+        let mut fleet = SimulatedFleet::twenty();
+        fleet.edit(update).run(10);
+        fleet.agent(fleet.having(update)[0]).connection_settings.get_or_insert_default().is_withheld = true;
+        assert_eq!(fleet.run(1_400), expected, "{update}");
+    }
+}

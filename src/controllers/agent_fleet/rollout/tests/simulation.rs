@@ -1,5 +1,6 @@
 //! A fleet with a leader, replicas and agents, in memory. The name of a revision says what it does to an agent: `bad…`
-//! fails, `half…` fails on every second agent, `sick…` makes it unhealthy, and any other works.
+//! fails, `half…` fails on every second agent, `sick…` makes it unhealthy, and any other works. Only `settings`
+//! changes the connection settings.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -186,6 +187,7 @@ impl SimulatedFleet {
         let concerned = self.members.iter().enumerate().map(|(number, agent)| ConcernedAgent {
             agent: Arc::clone(agent),
             bucket: Bucket::of(&agent.uid, UID, update.unwrap_or_default()),
+            gets_settings: update == Some("settings"),
             error: (number < self.failing_templates).then(|| "undefined value".into()),
         });
         let inputs = RolloutInputs {
