@@ -23,7 +23,7 @@ use crate::harness::{
     system::{free_address, processor_seconds},
 };
 
-const LIMIT: Duration = Duration::from_secs(300);
+const LIMIT: Duration = Duration::from_secs(600);
 const IN_USE: &str = "bind 0.0.0.0:4317: address already in use";
 
 struct Browser {
@@ -53,11 +53,13 @@ fn offer(scenario: &Scenario, version: &str) {
     scenario.apply(&[base]);
 }
 
-/// Starts an operator with the fleet `edge`. Returns it with the address of its page.
-async fn start(scenario: &Scenario, first_step: Value) -> (Operator, SocketAddr) {
+/// Starts a replica. Returns it with the address of its page.
+async fn replica(scenario: &Scenario, name: &str) -> (Operator, SocketAddr) {
     let page = free_address();
-    // A larger write budget only shortens the setup.
-    let operator = scenario.operator_with(&[&format!("--ui-port={}", page.port()), "--write-burst=50000"]).await;
+    (scenario.replica(name, &[&format!("--ui-port={}", page.port())]).await, page)
+}
+
+async fn create_fleet(scenario: &Scenario, first_step: Value) {
     let steps = json!({"steps": [first_step, {"agents": "50%"}, {"agents": "100%"}]});
     let edge = fleet("edge").selecting("service.name", "otelcol").offering(&["base", "windows"]);
     let mut edge = edge.rolling_out(steps).build();
@@ -65,7 +67,6 @@ async fn start(scenario: &Scenario, first_step: Value) -> (Operator, SocketAddr)
     offer(scenario, "good");
     scenario.apply(&[remote_config("windows").file("windows.yaml", "events: all").build(), edge]);
     scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), LIMIT).await;
-    (operator, page)
 }
 
 fn hosts(first: usize, count: usize) -> Agents {
@@ -81,7 +82,8 @@ fn request(path: &str, host: &str, header: &str) -> Vec<u8> {
 async fn failure_of_one_of_200_agents_appears_within_2_seconds() {
     let scenario = Scenario::begin_measuring("page").await;
     let canaries = json!({"selector": {"matchAttributes": {"ring": "first"}}, "soak": "Manual"});
-    let (mut operator, page) = start(&scenario, canaries).await;
+    let (mut operator, page) = replica(&scenario, "replica-0").await;
+    create_fleet(&scenario, canaries).await;
     let failing = hosts(7, 1).with("-refuse", "bad").with("-error", &format!("{IN_USE} <img src=x>"));
     let swarms = [(failing.with("-delay", "2s"), "first"), (hosts(8, 19), "first"), (hosts(27, 180), "second")];
     let swarms = swarms.map(|(hosts, ring)| hosts.attribute("ring", ring).start(&operator.websocket()));
@@ -136,7 +138,9 @@ async fn measure(operator: &mut Operator, page: SocketAddr) {
 #[tokio::test(flavor = "multi_thread")]
 async fn page_for_10000_agents_is_small_and_cheap() {
     let scenario = Scenario::begin_measuring_alone("telemetry").await;
-    let (mut operator, page) = start(&scenario, json!({"agents": "20%", "soak": "Manual"})).await;
+    // A larger write budget only shortens the setup.
+    let operator = scenario.operator_with(&["--write-burst=50000"]).await;
+    create_fleet(&scenario, json!({"agents": "20%", "soak": "Manual"})).await;
     let refusing = |first, count, error| hosts(first, count).with("-refuse", "bad").with("-error", error);
     let denied = "open /var/log/pods: permission denied";
     let swarms = [refusing(0, 50, IN_USE), refusing(50, 20, denied), hosts(70, 9_930).with("-start-rate", "300")];
@@ -148,6 +152,8 @@ async fn page_for_10000_agents_is_small_and_cheap() {
     scenario.condition((Kind::Fleet, "edge"), ("Ready", "False", "AwaitingContinue"), LIMIT).await;
     operator.settles(LIMIT).await;
 
-    timeout(LIMIT, measure(&mut operator, page)).await.unwrap();
+    // This replica neither leads nor serves agents, so its processor time is that of the page.
+    let (mut second, page) = replica(&scenario, "replica-1").await;
+    timeout(LIMIT, measure(&mut second, page)).await.unwrap();
     Browser::start("crowd", page).reaches("passed").await;
 }

@@ -27,7 +27,7 @@ function navigate(changes, method = 'pushState') {
   showLocation();
 }
 
-const follow = (link) => link && navigate(Object.fromEntries(new URL(link.href).searchParams));
+const follow = (link) => link && navigate(Object.fromEntries(new URLSearchParams(link.getAttribute('href'))));
 const toggle = (show) => navigate({ show: parameter('show') === show ? '' : show });
 
 function showLocation() {

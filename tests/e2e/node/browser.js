@@ -104,7 +104,7 @@ const scenarios = {
     await shows('#fleets', '10,000');
     const bottom = await page.$eval('#legend', (legend) => legend.getBoundingClientRect().bottom);
     assert.ok(bottom < page.viewport().height, 'all agents fit on the screen');
-    await page.setViewport({ width: 1366, height: 1080 });
+    await page.setViewport({ width: 1366, height: 1020 });
     await page.click('#failures a');
     await shows('#agent', 'Refused');
     await inspect('crowd');
