@@ -56,10 +56,11 @@ impl AgentCell {
         Self { state: if agent.is_connected() { state } else { CellState::Offline }, agent, failure: None }
     }
 
-    /// Removes the host name from the error, so that agents with the same fault form one group.
+    /// Removes the host name and log times from the error, so that agents with the same fault form one group.
     fn fail(&mut self, error: &str, refused_at: Option<Timestamp>) {
         let host = self.agent.attributes.get("host.name").filter(|host| host.len() >= DISTINCT_HOST_LENGTH);
         let error = host.map_or_else(|| error.into(), |host| error.replace(host, "HOST"));
+        let error = error.split_whitespace().filter(|word| !is_log_time(word)).collect::<Vec<_>>().join(" ");
         let outcome = match self.state {
             CellState::Old => "recovered",
             CellState::Offline | CellState::Unhealthy => self.state.into(),
@@ -80,6 +81,12 @@ impl AgentCell {
         let host = self.agent.attributes.get("host.name").filter(|host| !host.trim().is_empty());
         host.map_or_else(|| self.agent.uid.to_string(), Into::into)
     }
+}
+
+/// Recognizes the date and the time with which a collector prints a fatal error.
+fn is_log_time(word: &str) -> bool {
+    let shape = word.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
+    ["0000/00/00", "00:00:00"].iter().any(|pattern| pattern.bytes().eq(shape.clone()))
 }
 
 /// One fleet with its members.

@@ -109,8 +109,10 @@ fn groups(overview: &Overview) -> Vec<(&str, usize)> {
 }
 
 #[test]
-fn errors_that_differ_only_in_the_host_form_one_group() {
-    let errors = ["a full disk", "host-1 has no route", "host-2 has no route"].into_iter().enumerate();
+fn errors_that_differ_only_in_host_and_time_form_one_group() {
+    let errors = ["a full disk", "2026/11/29 12:00:01 host-1 has no route", "2026/11/29 12:00:02 host-2 has no route"]
+        .into_iter()
+        .enumerate();
     let agents = errors.map(|(number, error)| agent(number, NEW, &format!("ConfigApplied False ConfigFailed {error}")));
     assert_eq!(groups(&overview(fleet("Halted", "All"), agents)), [("HOST has no route", 2), ("a full disk", 1)]);
 }
