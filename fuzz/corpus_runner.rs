@@ -8,6 +8,8 @@ use proptest::{
     test_runner::TestRunner,
 };
 
+use super::cost;
+
 /// The number of mutated inputs for each target. They take about a second without optimisation.
 const MUTATED_INPUTS: u32 = 3_000;
 
@@ -21,7 +23,11 @@ pub fn run_corpus(name: &str, target: fn(&[u8])) {
     let prefixes = corpus.iter().flat_map(|file| (0..=file.len()).map(|length| file[..length].to_vec()));
     let mut random = TestRunner::deterministic();
     for input in prefixes.chain((0..MUTATED_INPUTS).map(|_| mutate(&corpus, &mut random))) {
-        assert!(catch_unwind(|| target(&input)).is_ok(), "{name} fails for b\"{}\"", input.escape_ascii());
+        assert!(
+            catch_unwind(|| cost::run(name, target, &input)).is_ok(),
+            "{name} fails for b\"{}\"",
+            input.escape_ascii()
+        );
     }
 }
 

@@ -214,9 +214,9 @@ pub struct LimitArguments {
     #[arg(long, env = "OPAMP_OPERATOR_MESSAGE_BURST", default_value_t = 2_000, value_parser = at_least_one)]
     pub message_burst: usize,
 
-    /// Maximum size of all unfinished messages together, in bytes
-    #[arg(long, env = "OPAMP_OPERATOR_MAX_UNFINISHED_SIZE", default_value_t = 128 << 20, value_parser = at_least_one)]
-    pub max_unfinished_size: usize,
+    /// Memory of this replica in bytes, at least 256 MiB [default: the limit of its container, or 1 GiB]
+    #[arg(long, env = "OPAMP_OPERATOR_MEMORY_LIMIT", value_name = "BYTES", value_parser = memory_limit)]
+    pub memory_limit: Option<usize>,
 
     /// WebSockets closed per second when the operator stops
     #[arg(long, env = "OPAMP_OPERATOR_DRAIN_RATE", default_value_t = 500, value_parser = at_least_one)]
@@ -340,6 +340,11 @@ fn at_least_one(text: &str) -> Result<usize, String> {
         Ok(0) | Err(_) => Err("must be a whole number of at least 1".into()),
         Ok(number) => Ok(number),
     }
+}
+
+fn memory_limit(text: &str) -> Result<usize, String> {
+    const MIN_BYTES: usize = 256 << 20;
+    text.parse().ok().filter(|bytes| *bytes >= MIN_BYTES).ok_or_else(|| format!("must be at least {MIN_BYTES} bytes"))
 }
 
 #[cfg(test)]

@@ -6,11 +6,23 @@
 use std::iter;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
+use k8s_openapi::api::{
+    coordination::v1::Lease,
+    core::v1::{ConfigMap, Secret},
+};
+use kube::core::PartialObjectMeta;
+use opamp::reports::Attributes;
+use serde::de::DeserializeOwned;
 use x509_parser::prelude::{FromDer as _, X509Certificate, X509CertificationRequest};
 
 use crate::{
-    api::identity::Identity,
+    agent_status::agent_summary::ObservedAgent,
+    api::{
+        agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings,
+        identity::Identity, remote_config::RemoteConfig,
+    },
     authentication::{
         authorization_header::{PresentedCredential, read_credential},
         service_account::Claims,
@@ -23,7 +35,12 @@ use crate::{
         x509::CertificateFields,
     },
     effective_configs::redaction::redact,
-    revisions::yaml::{self, Quoting},
+    kubernetes::{responses::prune, unreadable::RawObject},
+    revisions::{
+        secret_redactor::{REDACTED, SecretRedactor},
+        template::{MAX_RENDERED, Template, agent_value, texts_value},
+        yaml::{self, Quoting},
+    },
 };
 
 /// The agent that the corpus names.
@@ -73,14 +90,63 @@ pub fn effective_config(input: &[u8]) {
     if let Err(error) = yaml::read(text, Quoting::Forbidden) {
         return assert!(!error.to_string().contains("canary"));
     }
-    let Some(redacted) = redact(text, &iter::empty()) else { return };
+    let Ok(redacted) = redact(text, &[], yaml::MAX_BYTES) else { return };
     let document = yaml::read(&redacted, Quoting::Allowed).unwrap().unwrap_or_default();
     assert!(!document.to_string().contains(r#""password":"canary"#));
+}
+
+/// Compiles and renders a template from a Secret. Errors must not quote the word `canary`.
+pub fn template(input: &[u8]) {
+    let Ok(source) = str::from_utf8(input) else { return };
+    let attributes = [("host.name".to_owned(), "web-1".to_owned())].into_iter().collect();
+    let attributes = Attributes { identifying: attributes, ..Attributes::default() };
+    let agent = agent_value(&AgentName::parse(AGENT).unwrap().uid, &attributes);
+    let values = texts_value([("token".into(), "a\"b\n".repeat(100))]);
+    let rendered = Template::compile(source, Quoting::Forbidden)
+        .and_then(|template| template.render(&agent, &values, Quoting::Forbidden));
+    match rendered {
+        Ok(text) => assert!(text.len() <= MAX_RENDERED),
+        Err(error) => assert!(!error.to_string().contains("canary")),
+    }
+}
+
+/// Takes the first line as a Secret's value, and redacts the rest. No text that the redactor knows may be left.
+pub fn redaction(input: &[u8]) {
+    let text = String::from_utf8_lossy(input);
+    let (secret, text) = text.split_once('\n').unwrap_or_default();
+    let redactor = SecretRedactor::of_texts(iter::once(secret.as_bytes()));
+    let redacted = redactor.redact(text);
+    assert!(redacted.len() <= 2 * text.len());
+    let is_left = |pattern: &str| redacted.split(REDACTED).any(|kept| kept.contains(pattern));
+    assert!(!redactor.patterns().any(is_left));
+}
+
+/// Decodes JSON as each kind that the operator watches. If it is an object at all, it must not stop a watch, and an
+/// error must not quote the value `canary!`.
+pub fn object(input: &[u8]) {
+    fn decode<K: DeserializeOwned>(json: &[u8]) {
+        let Ok(object) = serde_json::from_slice::<RawObject<K>>(json) else { return };
+        assert!(object.decoded_bytes() >= json.trim_ascii().len());
+        assert!(object.decode().err().is_none_or(|error| !error.to_string().contains("\"canary!")));
+    }
+    let json = &prune(Bytes::copy_from_slice(input));
+    decode::<AgentFleet>(json);
+    decode::<RemoteConfig>(json);
+    decode::<ConnectionSettings>(json);
+    decode::<AgentPackage>(json);
+    decode::<ObservedAgent>(json);
+    decode::<Secret>(json);
+    decode::<ConfigMap>(json);
+    decode::<PartialObjectMeta<Secret>>(json);
+    decode::<Lease>(json);
 }
 
 #[cfg(test)]
 #[path = "../fuzz/corpus_runner.rs"]
 mod corpus_runner;
+#[cfg(test)]
+#[path = "../fuzz/cost.rs"]
+pub(crate) mod cost;
 
 #[cfg(test)]
 mod tests {
@@ -104,5 +170,36 @@ mod tests {
     #[test]
     fn effective_config_decoder_handles_the_mutated_corpus() {
         run_corpus("effective_config", effective_config);
+    }
+
+    #[test]
+    fn template_engine_handles_the_mutated_corpus() {
+        run_corpus("template", template);
+    }
+
+    #[test]
+    fn redactor_handles_the_mutated_corpus() {
+        run_corpus("redaction", redaction);
+    }
+
+    #[test]
+    fn decoders_of_all_watched_kinds_handle_the_mutated_corpus() {
+        run_corpus("object", object);
+    }
+
+    #[test]
+    fn wide_objects_decode_within_bounds_and_pay_for_their_memory() {
+        let many = |item: &dyn Fn(usize) -> String| (0..20_000).map(item).collect::<Vec<_>>().join(",");
+        for metadata in [
+            format!(r#""labels":{{{}}}"#, many(&|key| format!(r#""{key:x}":"""#))),
+            format!(r#""finalizers":[{}]"#, many(&|_| r#""a""#.into())),
+            format!(r#""ownerReferences":[{}]"#, many(&|_| "{}".into())),
+        ] {
+            let json = format!(r#"{{"metadata":{{{metadata}}},"spec":{{"selector":{{}}}}}}"#);
+            cost::run("object", object, json.as_bytes());
+            let raw: RawObject<AgentFleet> = serde_json::from_str(&json).unwrap();
+            let (_fleet, kept) = cost::kept_memory(|| raw.decode().unwrap());
+            assert!(2 * kept <= raw.decoded_bytes(), "keeps {kept} bytes, pays for {}", raw.decoded_bytes());
+        }
     }
 }

@@ -1,3 +1,6 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| opamp_operator::fuzz::certificate(input));
+#[path = "../cost.rs"]
+mod cost;
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cost::run("certificate", opamp_operator::fuzz::certificate, input));

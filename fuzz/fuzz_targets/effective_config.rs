@@ -1,3 +1,10 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| opamp_operator::fuzz::effective_config(input));
+#[path = "../cost.rs"]
+mod cost;
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cost::run(
+    "effective_config",
+    opamp_operator::fuzz::effective_config,
+    input
+));

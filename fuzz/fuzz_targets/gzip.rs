@@ -1,3 +1,6 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| opamp_server::fuzz::gzip(input));
+#[path = "../cost.rs"]
+mod cost;
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cost::run("gzip", opamp_server::fuzz::gzip, input));

@@ -1,3 +1,6 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| opamp_server::fuzz::proxy_protocol(input));
+#[path = "../cost.rs"]
+mod cost;
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cost::run("proxy_protocol", opamp_server::fuzz::proxy_protocol, input));

@@ -25,7 +25,7 @@ pub(super) struct AcknowledgedAgent {
     /// Empty until the object is read.
     pub(super) resource_version: Box<str>,
     pub(super) generation: i64,
-    /// The spec, if it contains a command or can replace the approval in the status.
+    /// The spec, if it contains a command.
     pub(super) spec: Option<Box<AgentSpec>>,
     status: Box<str>,
     /// If present, `status` omits these attributes. They share their memory with the session.
@@ -82,9 +82,7 @@ impl AcknowledgedAgent {
     /// Updates the copy after the object was created or written. `reported` are the attributes of the session.
     pub(super) fn update(&mut self, mut stored: DynamicObject, reported: Option<&Attributes>) {
         let spec = AgentSpec::deserialize(&stored.data["spec"]).ok();
-        let has_approval = stored.data["status"]["approvedAs"].is_string();
-        self.spec =
-            spec.filter(|spec| has_approval || spec.restart.is_some() || spec.reidentify.is_some()).map(Box::new);
+        self.spec = spec.filter(|spec| spec.restart.is_some()).map(Box::new);
         let (metadata, status) = (stored.metadata, &mut stored.data["status"]);
         self.attributes = reported.filter(|reported| json!(attributes(reported)) == status["attributes"]).cloned();
         if self.attributes.is_some() {
@@ -192,11 +190,10 @@ impl AcknowledgedAgent {
     /// Returns the previous status for the next rendering: that of this object, or after a move that of the replaced
     /// object.
     pub(super) fn previous(&self) -> AgentStatus {
-        let Some(replaced) = self.replaced.as_deref().filter(|_| self.epoch == 0) else { return self.read_status() };
-        let mut status = replaced.read_status();
-        // The users of the previous namespace gave this approval.
-        status.commands.approved_as = None;
-        status
+        match &self.replaced {
+            Some(replaced) if self.epoch == 0 => replaced.read_status(),
+            Some(_) | None => self.read_status(),
+        }
     }
 
     /// Returns those of the wanted labels that must change.

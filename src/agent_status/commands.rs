@@ -1,4 +1,4 @@
-//! Decides about `spec.restart` and `spec.reidentify`. This module does no I/O.
+//! Decides about `spec.restart`. This module does no I/O.
 //!
 //! The owner of the status grants a request by writing it into the status. It sends the command when its watch delivers
 //! this write. So a crash can lose a command, but no replica repeats one.
@@ -27,30 +27,19 @@ pub struct RequestedCommands<'a> {
 }
 
 impl RequestedCommands<'_> {
-    /// Grants the requests that are due, in a status that this replica owns. Returns the new instance UID if it has
-    /// granted one. A repeated write chooses the same one, and agents cannot predict it without `object_uid`.
-    pub(super) fn grant(&self, status: &mut AgentStatus, object_uid: &str) -> Option<InstanceUid> {
-        let incarnation = status.connection.as_ref().filter(|_| is_connected(status))?.incarnation.clone();
-        let grant = |request: Option<&CommandRequest>, last: Option<&GrantedCommand>| {
-            due_at(self.uid, request, last).filter(|at| *at <= self.now)?;
-            let requested_at = Time(Timestamp::from_second(request?.requested_at.0.as_second()).ok()?);
-            Some(GrantedCommand { requested_at, incarnation: incarnation.clone() })
-        };
-        let restart = self.spec.restart.as_ref().filter(|_| accepts_restart(status));
-        let commands = &mut status.commands;
-        // A new instance UID ends the session, so a restart in the same write would never be sent.
-        let Some(granted) = grant(self.spec.reidentify.as_ref(), commands.reidentify.as_ref()) else {
-            if let Some(granted) = grant(restart, commands.restart.as_ref()) {
-                commands.restart = Some(granted);
-                if let Some(revision) = &mut status.revision {
-                    revision.expects_restart = true;
-                }
-            }
-            return None;
-        };
-        let new_uid = InstanceUid::derive(granted.requested_at.0, object_uid);
-        (commands.reidentify, commands.new_instance_uid) = (Some(granted), Some(new_uid.to_string()));
-        Some(new_uid)
+    /// Grants a restart that is due, in a status that this replica owns.
+    pub(super) fn grant(&self, status: &mut AgentStatus) {
+        let (Some(request), Some(connection)) = (&self.spec.restart, &status.connection) else { return };
+        let is_due = due_at(self.uid, Some(request), status.commands.restart.as_ref()).is_some_and(|at| at <= self.now);
+        if !is_due || !is_connected(status) || !accepts_restart(status) {
+            return;
+        }
+        let Ok(requested_at) = Timestamp::from_second(request.requested_at.0.as_second()) else { return };
+        let incarnation = connection.incarnation.clone();
+        status.commands.restart = Some(GrantedCommand { requested_at: Time(requested_at), incarnation });
+        if let Some(revision) = &mut status.revision {
+            revision.expects_restart = true;
+        }
     }
 
     /// Sets the condition `CommandSent`, or removes it if the spec contains no command.
@@ -61,19 +50,16 @@ impl RequestedCommands<'_> {
     }
 
     fn reason(&self, status: &AgentStatus) -> Option<(AgentReason, String)> {
-        let (restart, reidentify) = (self.spec.restart.as_ref(), self.spec.reidentify.as_ref());
-        restart.or(reidentify)?;
-        let restart = due_at(self.uid, restart, status.commands.restart.as_ref()).map(|at| ("restart", at));
-        let reidentify = due_at(self.uid, reidentify, status.commands.reidentify.as_ref()).map(|at| ("reidentify", at));
-        let Some((field, at)) = restart.or(reidentify) else {
+        let request = self.spec.restart.as_ref()?;
+        let Some(at) = due_at(self.uid, Some(request), status.commands.restart.as_ref()) else {
             return Some((AgentReason::CommandGranted, String::new()));
         };
-        Some(if restart.is_some() && !accepts_restart(status) {
+        Some(if !accepts_restart(status) {
             (AgentReason::RestartUnsupported, "enable the capability AcceptsRestartCommand in the agent".into())
         } else if !is_connected(status) {
-            (AgentReason::AgentOffline, format!("spec.{field} waits until the agent connects"))
+            (AgentReason::AgentOffline, "spec.restart waits until the agent connects".into())
         } else {
-            (AgentReason::CommandScheduled, format!("spec.{field} is due at {at:.0}"))
+            (AgentReason::CommandScheduled, format!("spec.restart is due at {at:.0}"))
         })
     }
 }

@@ -12,14 +12,14 @@ use kube::{
     Api,
     api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions},
 };
-use opamp::{InstanceUid, session::SessionEnd, shares::ShareUsage};
+use opamp::{InstanceUid, shares::ShareUsage};
 use opamp_server::now;
 use serde_json::{Value, json};
 use tracing::{debug, warn};
 
 use super::{
     acknowledged_agent::{AcknowledgedAgent, AcknowledgedState},
-    agent_view::{AgentView, IssuedCertificateView, LivenessView},
+    agent_view::AgentView,
     commands::RequestedCommands,
     labels::labels,
     merge_patch::{changes_only_texts, difference},
@@ -31,8 +31,7 @@ use super::{
 use crate::{
     api::{
         FIELD_MANAGER,
-        agent::{Access, Agent, AgentStatus},
-        command::CommandsStatus,
+        agent::{Access, Agent},
     },
     kubernetes::RequestError,
 };
@@ -116,8 +115,7 @@ impl AgentWrite<'_> {
         } else if missing_in.is_some() && !view.is_connected() || !self.reserve_object(view) {
             return Ok(self.finish(view));
         } else {
-            match self.create(self.uid, view).await.inspect_err(|_| self.context.writer.quota.lock().release(self.uid))
-            {
+            match self.create(view).await.inspect_err(|_| self.context.writer.quota.lock().release(self.uid)) {
                 // A quota or policy may reject the object forever, and the session stays until the write ends.
                 Err(RequestError::Refused(_)) if !view.is_connected() => return Ok(self.finish(view)),
                 created => *self.object = created?,
@@ -138,10 +136,10 @@ impl AgentWrite<'_> {
     }
 
     /// Creates the object in the agent's namespace. If another replica was faster, the next step reads the object.
-    async fn create(&mut self, uid: InstanceUid, view: &AgentView) -> Result<AcknowledgedAgent> {
+    async fn create(&mut self, view: &AgentView) -> Result<AcknowledgedAgent> {
         let namespace = &view.namespace;
         let labels = labels(view).into_iter().filter_map(|(label, value)| Some((label.to_owned(), value?)));
-        let mut agent = DynamicObject::new(&uid.to_string(), &ApiResource::erase::<Agent>(&())).within(namespace);
+        let mut agent = DynamicObject::new(&self.uid.to_string(), &ApiResource::erase::<Agent>(&())).within(namespace);
         agent.metadata.labels = Some(labels.collect());
         agent.data = json!({"spec": {}});
         let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
@@ -174,7 +172,7 @@ impl AgentWrite<'_> {
     /// Moves the object to another namespace. This step creates the new object, the next steps claim it and then delete
     /// the old one.
     async fn relocate(&mut self, view: &AgentView) -> Result<()> {
-        let new = self.create(self.uid, view).await?;
+        let new = self.create(view).await?;
         // The leader deletes the objects of other unfinished moves.
         self.object.replaced = None;
         self.object.replaced = Some(Box::new(mem::replace(self.object, new)));
@@ -187,10 +185,7 @@ impl AgentWrite<'_> {
         let (api, name) = (self.api(&view.namespace), self.uid.to_string());
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
         self.context.writer.component_names.add(view);
-        let (wanted, new_uid) = self.wanted_status(view);
-        if let Some(new_uid) = new_uid {
-            Box::pin(self.create_successor(view, new_uid)).await?;
-        }
+        let wanted = self.wanted_status(view);
         let current = self.object.status();
         if let Some(status) = difference(&current, &wanted) {
             if self.scope == WriteScope::SkipTextOnly && changes_only_texts(&status, &current, &wanted) {
@@ -216,43 +211,21 @@ impl AgentWrite<'_> {
         Ok(self.finish(view))
     }
 
-    /// Returns the status to write, and the new instance UID if this status grants one. The commands come from the
-    /// acknowledged spec, so the write fails if a user has withdrawn a request since.
-    fn wanted_status(&self, view: &AgentView) -> (Value, Option<InstanceUid>) {
+    /// Returns the status to write. The commands come from the acknowledged spec, so the write fails if a user has
+    /// withdrawn a request since.
+    fn wanted_status(&self, view: &AgentView) -> Value {
         let (epoch, generation) = (self.object.epoch_for(view.claim_number), self.object.generation);
         let context = RenderContext { owner: &self.context.writer.owner, epoch, generation, now: now().wall };
         let previous = self.object.previous();
         let mut status = render(view, &previous, context);
-        let Some(spec) = &self.object.spec else { return (json!(status), None) };
-        status.commands.approved_as.take_if(|_| spec.access.is_some());
+        let Some(spec) = &self.object.spec else { return json!(status) };
         let commands = RequestedCommands { uid: self.uid, spec, now: context.now };
-        // The view may not show a denial yet. A denied agent must not get another instance UID.
-        let is_denied = matches!(spec.access, Some(Access::Denied | Access::Revoked));
-        let new_uid = if is_denied { None } else { commands.grant(&mut status, &self.object.object_uid) };
-        commands.set_condition(&mut status, &previous.conditions);
-        (json!(status), new_uid)
-    }
-
-    /// Creates the object for a new instance UID, before the agent learns it. The object looks as if the agent had
-    /// disconnected after its first session. So every replica finds the agent's identity, reports and approval there.
-    async fn create_successor(&mut self, view: &AgentView, uid: InstanceUid) -> Result<()> {
-        let (api, name, now) = (self.api(&view.namespace), uid.to_string(), now().wall);
-        let mut view =
-            AgentView { uid, certificate: None, issued_certificate: IssuedCertificateView::NotIssued, ..view.clone() };
-        view.connection.liveness = LivenessView::Disconnected { since: now, cause: SessionEnd::Reidentified };
-        self.create(uid, &view).await?;
-        let DynamicObject { metadata, data, .. } = self.send("Get", api.get(&name)).await?;
-        if data["status"]["connection"]["epoch"].as_i64() > Some(1) {
-            return Ok(());
+        // The view may not show a denial yet. A denied agent would never get the command.
+        if !matches!(spec.access, Some(Access::Denied | Access::Revoked)) {
+            commands.grant(&mut status);
         }
-        let (previous, access) = (self.object.previous(), self.object.spec.as_ref().and_then(|spec| spec.access));
-        let is_approved = access == Some(Access::Approved) || previous.commands.approved_as.is_some();
-        let commands = CommandsStatus { approved_as: is_approved.then(|| self.uid.to_string()), ..Default::default() };
-        let context = RenderContext { owner: &self.context.writer.owner, epoch: 1, generation: 1, now };
-        let status = render(&view, &AgentStatus { commands, certificate: None, ..previous }, context);
-        let Some(status) = difference(&data["status"], &json!(status)) else { return Ok(()) };
-        let patch = Patch::Merge(json!({"metadata": {"resourceVersion": metadata.resource_version}, "status": status}));
-        self.send_write("Status", api.patch_status(&name, &PatchParams::apply(FIELD_MANAGER), &patch)).await.map(drop)
+        commands.set_condition(&mut status, &previous.conditions);
+        json!(status)
     }
 
     /// Deletes the object in the previous namespace, unless it was created again or a user has just denied or revoked

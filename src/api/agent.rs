@@ -7,8 +7,10 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use super::agent_connection::{AgentTransport, ConnectionStatus};
-pub use super::agent_health::{CollectorStatus, HealthStatus, UnhealthyComponentStatus};
+pub use super::{
+    agent_connection::{AgentTransport, ConnectionStatus},
+    agent_health::{CollectorStatus, HealthStatus, UnhealthyComponentStatus},
+};
 use super::{
     agent_package::ReportedPackage,
     command::{CommandRequest, CommandsStatus},
@@ -111,12 +113,6 @@ pub struct AgentSpec {
     /// `AcceptsRestartCommand`. The condition `CommandSent` shows the result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<CommandRequest>,
-    /// Gives the agent a new instance UID. The operator creates an Agent with
-    /// that name, which keeps the status and the approval. It deletes this one
-    /// when the agent uses the new instance UID and `status.certificate` has
-    /// expired. The condition `CommandSent` shows the result.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reidentify: Option<CommandRequest>,
 }
 
 /// Whether an agent is admitted.

@@ -42,17 +42,4 @@ pub struct CommandsStatus {
     /// The last request in `spec.restart` that was granted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<GrantedCommand>,
-    /// The last request in `spec.reidentify` that was granted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reidentify: Option<GrantedCommand>,
-    /// The instance UID that the agent got because of `spec.reidentify`.
-    #[serde(default, rename = "newInstanceUID", skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 36))]
-    pub new_instance_uid: Option<String>,
-    /// The agent's previous instance UID, if the agent was approved when
-    /// `spec.reidentify` replaced it. That approval applies while `spec.access`
-    /// is absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 36))]
-    pub approved_as: Option<String>,
 }

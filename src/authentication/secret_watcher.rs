@@ -27,7 +27,7 @@ use crate::{
     authentication::principal::Principal,
     certificates::client_ca_owners::ClientCaOwners,
     fleets::{FleetEntry, FleetSnapshot},
-    kubernetes::{ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
+    kubernetes::{Kept, ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
 };
 
 /// The type of Secrets with a user and a password.
@@ -61,8 +61,9 @@ impl Authenticator {
     pub async fn run(self: Arc<Self>, watches: WatchClient, scope: Scope) {
         let tokens = watch_config().fields(&format!("type={ENROLLMENT_TOKEN_TYPE}"));
         let passwords = watch_config().fields(&format!("type={BASIC_TYPE}")).labels(FLEET_LABEL);
-        let mut tokens = watches.watch_scope::<Secret>(&scope, &tokens).ready_chunks(MAX_EVENT_BATCH);
-        let mut passwords = watches.watch_scope::<Secret>(&scope, &passwords).ready_chunks(MAX_EVENT_BATCH);
+        let mut tokens = watches.watch_scope::<Secret>(&scope, &tokens, Kept::Summary).ready_chunks(MAX_EVENT_BATCH);
+        let mut passwords =
+            watches.watch_scope::<Secret>(&scope, &passwords, Kept::Summary).ready_chunks(MAX_EVENT_BATCH);
         let (mut fleets, mut synced) = (self.fleet_cache.generation(), self.fleet_cache.synced());
         let (mut trust, mut sweep) = (self.trust.subscribe_to_changes(), interval(AUDIT_SWEEP_INTERVAL));
         let mut secrets = WatchedSecrets {

@@ -10,7 +10,8 @@ use opamp::{
 use prometheus_client::metrics::counter::Counter;
 
 use super::{
-    client::AgentClient, connections::Detachment, metrics::SessionMetrics, submission_queue::CertificateSubmission,
+    client::AgentClient, connections::Detachment, metrics::SessionMetrics, redaction::KnownSecrets,
+    submission_queue::CertificateSubmission,
 };
 use crate::{
     agent_status::queue::Urgency, api::identity::Identity, authentication::audit::AccessDecision,
@@ -42,6 +43,8 @@ pub enum AgentAction {
     RefreshFleet(Arc<FleetEntry>),
     /// Reserves a slot in which the agent of this client waits for approval by the users of this fleet.
     ReserveApprovalSlot(Arc<FleetEntry>, AgentClient),
+    /// Renders the files of the agent of this client in the background.
+    Render(AgentClient),
     StoreText(ReportedText),
     /// Passes on a message from the agent, with the fleet that admits it.
     Publish(Option<Arc<FleetEntry>>, OneTimeMessage),
@@ -60,6 +63,6 @@ pub struct ReportedText {
     pub text: EffectiveConfigText,
     pub summary: EffectiveConfigSummary,
     pub fleet: Arc<FleetEntry>,
-    /// The fleets whose secrets the text may contain.
-    pub fleets_to_redact: Vec<Arc<FleetEntry>>,
+    /// The secrets that the text may contain.
+    pub secrets: KnownSecrets,
 }

@@ -5,8 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use opamp::offers::{CertificateRequests, Offer, OfferHash};
-use thin_vec::ThinVec;
+use opamp::{
+    memory::MemoryAccount,
+    offers::{CertificateRequests, Offer, OfferHash},
+    reports::Attributes,
+};
 
 use crate::{
     agent_status::{
@@ -16,18 +19,17 @@ use crate::{
     },
     fleets::{
         Assignment, AssignmentInput, AssignmentOutcome, FleetEntry, FleetSnapshot, LoadedRevision, UnmatchedReason,
-        offers::connection_settings::MemberConnectionSettings,
+        offers::{
+            connection_settings::MemberConnectionSettings,
+            remote_config::{AgentFiles, OfferError},
+        },
     },
-    revisions::revision::RevisionHash,
+    revisions::{credentials::Credentials, revision::RevisionHash},
 };
 
 /// How long the status does not show a state that will probably change soon: the agent has not sent its description
 /// yet, the first revision of its fleet is not ready, or this replica is behind the others.
 pub const STATUS_DEBOUNCE: Duration = Duration::from_secs(10);
-
-/// Maximum number of previous fleet states whose secrets the agent may still quote. More changes than this take several
-/// minutes.
-const MAX_PREVIOUS_FLEETS: usize = 4;
 
 /// The assignment of one agent.
 #[derive(Debug, Default)]
@@ -42,8 +44,12 @@ pub struct AgentAssignment {
     debounced_since: Option<Box<Instant>>,
     /// The epoch of the fleet that this replica no longer waits for.
     skipped_fleet_epoch: i64,
-    /// Previous states of fleets with secrets. The agent may still quote these secrets in an error message.
-    pub previous_fleets: ThinVec<Arc<FleetEntry>>,
+    /// Whether a task renders the agent's files, or waits for its turn to do so.
+    pub is_rendering: bool,
+    /// The files behind the offer in `assignment`.
+    files: Option<Arc<AgentFiles>>,
+    /// The secrets of the agent's last fleet. The agent may still quote them after that fleet is gone.
+    pub known_secrets: Option<Arc<Credentials>>,
 }
 
 /// The connection settings of an agent's fleet.
@@ -71,6 +77,15 @@ impl DesiredConnectionSettings<'_> {
     }
 }
 
+/// Where an assignment gets new files from.
+#[derive(Clone, Copy)]
+pub struct FilesInput<'a> {
+    /// The files that the bridge has rendered for this decision.
+    pub rendered: Option<&'a Arc<AgentFiles>>,
+    /// Pays for files that are quick to create.
+    pub account: &'a MemoryAccount,
+}
+
 /// The result of an update of the assignment.
 #[derive(Clone, Debug, Default)]
 pub struct AssignmentUpdate {
@@ -86,17 +101,35 @@ impl AgentAssignment {
         self.generation = None;
     }
 
-    /// Releases the fleet of a disconnected agent, to save memory. Keeps only fleet states whose secrets the agent may
-    /// quote when it returns.
+    /// Releases the fleet of a disconnected agent, to save memory.
     pub fn free_memory(&mut self) {
-        if let Some(fleet) = self.fleet().cloned() {
-            self.keep_previous_fleet(fleet);
+        let known_secrets = self.known_secrets.take();
+        *self = Self { skipped_fleet_epoch: self.skipped_fleet_epoch, known_secrets, ..Self::default() };
+    }
+
+    /// Returns whether the assignment is based on this snapshot or a later one, and has its files.
+    pub fn is_current(&self, fleets: &FleetSnapshot) -> bool {
+        self.generation.is_some_and(|generation| generation >= fleets.generation())
+    }
+
+    /// Returns whether the assignment waits for its files.
+    pub fn needs_rendering(&self) -> bool {
+        self.generation.is_none()
+            && matches!(self.assignment.as_deref(), Some(Assignment::Matched(_, AssignmentOutcome::NotLoaded)))
+    }
+
+    /// Returns the agent's files.
+    pub fn files(&self) -> Option<&Arc<AgentFiles>> {
+        self.files.as_ref()
+    }
+
+    /// Forgets files that did not fit into the memory, so that they are rendered again. Returns whether there were any.
+    pub fn retry_files(&mut self) -> bool {
+        let refused = self.files.take_if(|files| matches!(files.offer, Err(OfferError::OverBudget(_))));
+        if refused.is_some() {
+            self.invalidate();
         }
-        *self = Self {
-            skipped_fleet_epoch: self.skipped_fleet_epoch,
-            previous_fleets: std::mem::take(&mut self.previous_fleets),
-            ..Self::default()
-        };
+        refused.is_some()
     }
 
     /// Updates the agent's fleet if it may have changed. Updates the status, too, but delays changes that are probably
@@ -106,30 +139,33 @@ impl AgentAssignment {
         &mut self,
         fleets: &FleetSnapshot,
         input: &AssignmentInput<'_>,
+        source: FilesInput<'_>,
         last_offered: Option<&RevisionSummary>,
         now: Instant,
     ) -> AssignmentUpdate {
-        if self.generation.is_none_or(|generation| generation < fleets.generation()) {
-            let next = fleets.assign(input);
-            if let Some(previous) = self.fleet().cloned()
-                && !matches!(&next, Assignment::Matched(next, _) if previous.offers_same_as(next))
-            {
-                self.keep_previous_fleet(previous);
-            }
-            self.assignment = Some(Arc::new(next));
-            self.generation = Some(fleets.generation());
+        if !self.is_current(fleets) {
+            self.assign(fleets, input, source);
         } else if self.debounced_since.is_none() {
             return AssignmentUpdate::default();
         }
         self.update_status(last_offered, now)
     }
 
-    fn keep_previous_fleet(&mut self, previous: Arc<FleetEntry>) {
-        if previous.has_secrets() {
-            self.previous_fleets.retain(|kept| !kept.offers_same_as(&previous));
-            self.previous_fleets.truncate(MAX_PREVIOUS_FLEETS - 1);
-            self.previous_fleets.insert(0, previous);
-        }
+    /// Looks up the assignment. It stays outdated if its files would take long to render.
+    fn assign(&mut self, fleets: &FleetSnapshot, input: &AssignmentInput<'_>, source: FilesInput<'_>) {
+        let previous = self.files.take();
+        self.generation = Some(fleets.generation());
+        let next = fleets.assign(input, |revision: &LoadedRevision, attributes: &Attributes| {
+            self.files = revision.known_files(&input.uid, attributes, source.rendered.into_iter().chain(&previous));
+            if self.files.is_none() && revision.is_quick(attributes) {
+                self.files = Some(revision.files(&input.uid, attributes, fleets.policy().secrets, source.account));
+            }
+            if self.files.is_none() {
+                self.generation = None;
+            }
+            self.files.clone()
+        });
+        self.assignment = Some(Arc::new(next));
     }
 
     /// Passes the assignment to the status, at once or after [`STATUS_DEBOUNCE`].
@@ -238,16 +274,6 @@ impl AgentAssignment {
     /// Returns when to check the assignment again, unless something else happens before.
     pub fn deadline(&self) -> Option<Instant> {
         self.debounced_since.as_ref().and_then(|since| since.checked_add(STATUS_DEBOUNCE))
-    }
-
-    /// Returns the fleets whose secrets the agent may quote: the current and previous states of its own fleet. While
-    /// the fleet is unknown, returns all fleets, because the agent may have been a member of any of them before this
-    /// process started.
-    pub fn fleets_to_redact(&self, fleets: &FleetSnapshot) -> Vec<Arc<FleetEntry>> {
-        let own = self.fleet();
-        let others = fleets.iter().filter(|_| own.is_none());
-        let all = own.into_iter().chain(&self.previous_fleets).chain(others);
-        all.filter(|fleet| fleet.has_secrets()).cloned().collect()
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Bridge, client::AgentClient};
+use super::{Bridge, agent_state::AgentState, client::AgentClient};
 use crate::authentication::principal::Principal;
 
 /// Number of sessions that are processed before other tasks can run.
@@ -143,6 +143,9 @@ impl Bridge {
             (SESSION_RETENTION, SILENCE_LIMIT)
         };
         in_batches(self.sessions.uids(), |uid| {
+            if self.sessions.inspect(uid, AgentState::retry_offers) == Some(true) {
+                self.reconcile(uid);
+            }
             let now = now();
             self.sessions.drop_if(uid, |state| {
                 state.may_be_dropped(kept_for, &self.settings.owner, now) || state.has_not_returned(returns_in, now)
@@ -151,6 +154,7 @@ impl Bridge {
         .await;
         self.access_log.sweep(now().instant);
         self.write_warning_limiter.take_suppressed(now().instant);
+        self.memory_warning_limiter.take_suppressed(now().instant);
         self.certificate_log.flush(now().instant);
     }
 }

@@ -47,7 +47,11 @@ impl Bridge {
             }
             Ok(CertificateRequestSubmission::Issued(_)) => self.reconcile(uid),
             Ok(CertificateRequestSubmission::Refused(reason)) => self.update(uid, |update| update.send_refusal(reason)),
-            Err(error @ (SubmitRequestError::InvalidSecret { .. } | SubmitRequestError::TooManyKeys)) => {
+            Err(
+                error @ (SubmitRequestError::InvalidSecret { .. }
+                | SubmitRequestError::TooManyKeys
+                | SubmitRequestError::OverBudget(_)),
+            ) => {
                 tracing::warn!(%uid, %error, "refused the certificate request of an agent");
                 self.update(uid, |update| update.refuse_request(error.to_string()));
             }

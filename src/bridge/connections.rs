@@ -222,7 +222,7 @@ mod tests {
         let connections = Connections::default();
         let socket = connection(1);
         let uid = InstanceUid::generate();
-        let outbound = || Outbound { head: Bytes::from_static(b"x"), tail: None };
+        let outbound = || Outbound::from(Bytes::from_static(b"x"));
         connections.queue_message(socket.id, outbound());
         assert_eq!(connections.take_due(socket.id, 0).outbox.len(), 0, "not before its first message");
         let _ = connections.add_agent(&socket, uid);

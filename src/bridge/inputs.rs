@@ -3,11 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use http::Uri;
-use opamp::time::Now;
+use opamp::{memory::MemoryBudget, time::Now};
 use opamp_server::ServerCertificate;
 use parking_lot::Mutex;
 
-use super::connection_settings::offer::SharedOffers;
 use crate::{
     agent_status::agent_summary::{AgentSummary, Interner},
     authentication::principal::Principal,
@@ -18,7 +17,7 @@ use crate::{
         serial::Serial,
         trust_store::TrustSnapshot,
     },
-    fleets::{FleetEntry, FleetSnapshot},
+    fleets::{FleetEntry, FleetSnapshot, offers::SharedOffers},
     kubernetes::leases::HolderIdentity,
 };
 
@@ -37,6 +36,8 @@ pub struct BridgeSettings {
     pub max_sessions: usize,
     /// How long an agent that polls over HTTP can be silent before it is treated as disconnected.
     pub http_silence: Duration,
+    /// The budget from which clients pay for the sessions and offers of their agents.
+    pub memory: MemoryBudget,
 }
 
 /// The part of the caches that concerns one agent. The bridge reads it before it locks the agent.

@@ -32,7 +32,9 @@ mod pending_approvals;
 mod perform;
 mod prerequisites;
 mod receive;
+mod redaction;
 mod registry;
+mod rendering;
 mod status_callbacks;
 mod status_owner;
 mod submission_queue;
@@ -42,26 +44,28 @@ mod update;
 mod tests;
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
-use opamp::{InstanceUid, session::OneTimeMessage};
-use opamp_server::ServerCertificate;
+use opamp::{InstanceUid, session::OneTimeMessage, shares::ShareKey};
+use opamp_server::{
+    ServerCertificate,
+    work::{Concurrency, FairQueue},
+};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::{
-    connection_settings::offer::SharedOffers, connections::Connections, deadlines::Deadlines,
-    duplicate_uid::RenamedUids, pending_approvals::PendingApprovals, registry::AgentRegistry,
-    submission_queue::SubmissionQueue,
+    connections::Connections, deadlines::Deadlines, duplicate_uid::RenamedUids, pending_approvals::PendingApprovals,
+    registry::AgentRegistry, submission_queue::SubmissionQueue,
 };
 use crate::{
     agent_status::{agent_cache::AgentCache, agent_summary::Interner, writer::StatusWriter},
     authentication::audit::AccessAuditLog,
     certificates::{audit::CertificateAuditLog, certificate_cache::CertificateCache, trust_store::TrustStore},
     effective_configs::Store,
-    fleets::{FleetCache, FleetEntry},
+    fleets::{FleetCache, FleetEntry, offers::SharedOffers},
     log_limiter::{LogLimiter, MAX_KINDS},
 };
 
@@ -75,6 +79,9 @@ const MAX_STORED_REQUESTS: usize = 1_000;
 
 /// How often a warning about writes that the API server refuses is repeated. Agents repeat their requests.
 const WRITE_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// How often a warning about a client that has used up its memory is repeated.
+const MEMORY_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The dependencies of a bridge.
 pub struct BridgeDependencies {
@@ -103,6 +110,11 @@ type MessageSubscriber = Box<dyn Fn(Option<&Arc<FleetEntry>>, InstanceUid, OneTi
 
 /// The sessions of this replica and their dependencies.
 pub struct Bridge {
+    this: Weak<Self>,
+    /// The turns in which clients have the files of their agents rendered in the background.
+    render_turns: FairQueue,
+    /// Limits the warnings about clients without memory.
+    memory_warning_limiter: LogLimiter<ShareKey, ()>,
     settings: BridgeSettings,
     parts: BridgeDependencies,
     sessions: AgentRegistry,
@@ -129,7 +141,10 @@ impl Bridge {
     /// Creates a bridge without sessions.
     #[must_use]
     pub fn new(settings: BridgeSettings, parts: BridgeDependencies, metrics: SessionMetrics) -> Arc<Self> {
-        Arc::new(Self {
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            render_turns: FairQueue::new(Concurrency::HEAVY),
+            memory_warning_limiter: LogLimiter::new(MEMORY_WARNING_INTERVAL, MAX_KINDS),
             sessions: AgentRegistry::new(settings.max_sessions, metrics.sessions.clone()),
             connections: Connections::default(),
             deadlines: Deadlines::default(),

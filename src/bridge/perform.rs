@@ -39,7 +39,7 @@ impl Bridge {
         let (uid, result, actions) = loop {
             let (uid, version, share_key, principals) = {
                 let state = slot.lock();
-                (state.session.uid(), state.version, state.share_key, state.credentials_to_check(sender, now()))
+                (state.session.uid(), state.version, state.share_key(), state.credentials_to_check(sender, now()))
             };
             let inputs = self.read_inputs(uid, share_key, principals);
             let mut state = slot.lock();
@@ -88,6 +88,7 @@ impl Bridge {
             AgentAction::SetDeadline(deadline) => self.deadlines.add(deadline, uid),
             AgentAction::RefreshFleet(fleet) => self.parts.fleet_cache.request_refresh(&fleet.namespace, &fleet.name),
             AgentAction::ReserveApprovalSlot(fleet, client) => self.reserve_slot(uid, &fleet.namespace, &client),
+            AgentAction::Render(client) => self.render_later(uid, client),
             AgentAction::StoreText(text) => self.store_text(uid, &text),
             AgentAction::Publish(fleet, message) => {
                 if let Some(publish) = self.subscriber.get() {

@@ -9,6 +9,8 @@ use opamp::{
     InstanceUid,
     heartbeat::Heartbeat,
     inbound::{Inbound, decode},
+    memory::OverBudget,
+    reports::attributes,
     session::{self, Channel},
     time::Now,
     violation::Violation,
@@ -19,17 +21,22 @@ use opamp_server::{
 
 use super::{
     Bridge,
-    agent_state::{AgentState, PreviousUid},
+    agent_state::{AgentState, PreviousUid, SESSION_BYTES},
     authorize::{AuthorizationError, UidConflict},
     client::AgentClient,
     connections::{AgentRegistration, Detachment},
     disconnect::{DisconnectReason, RETRY_AFTER_DENIAL, RETRY_AFTER_OVERLOAD, unavailable},
     duplicate_uid::DuplicateUidSender,
     pending_approvals::ApprovalWait,
+    redaction::{KnownSecrets, redact_message, searched_bytes},
     registry::AgentSlot,
     update::AgentUpdate,
 };
 use crate::authentication::audit::AccessOutcome;
+
+/// A message of this size adds almost nothing to a session, so the bridge accepts it even from a client that has used up
+/// its memory. A heartbeat, a goodbye and the status of an offer fit.
+const SHORT_MESSAGE_BYTES: usize = 128;
 
 impl Agents for Bridge {
     fn authenticate<'a>(
@@ -54,6 +61,7 @@ impl Agents for Bridge {
     }
 
     fn receive(&self, connection: &Arc<Connection>, payload: Bytes, now: Now) -> Exchange {
+        let payload_bytes = payload.len();
         let inbound = match decode(payload) {
             Ok(inbound) => inbound,
             Err(violation) => match (&violation, self.connections.single_agent(connection.id)) {
@@ -62,6 +70,10 @@ impl Agents for Bridge {
             },
         };
         let (uid, client) = (inbound.uid, AgentClient::of(connection));
+        if payload_bytes > SHORT_MESSAGE_BYTES && !self.settings.memory.account(connection.share).has_room_in_transit()
+        {
+            return self.reject(&client, uid, AgentRegistration::AlreadyPresent, AuthorizationError::OverBudget);
+        }
         let registration = self.connections.add_agent(connection, uid);
         if registration == AgentRegistration::TooMany {
             return retry_later(uid, "this connection already has the maximum number of agents", RETRY_AFTER_OVERLOAD);
@@ -109,7 +121,7 @@ impl Bridge {
     fn process(
         &self,
         client: &AgentClient,
-        inbound: Inbound,
+        mut inbound: Inbound,
         registration: AgentRegistration,
         now: Now,
     ) -> Result<Exchange, AuthorizationError> {
@@ -117,7 +129,10 @@ impl Bridge {
         // The reference keeps the registry from dropping the session.
         let slot = self.sessions.find(uid).map_or_else(|| self.create_session(client, uid, registration), Ok)?;
         let request = self.parse_request(&inbound);
+        self.redact(&slot, client, &mut inbound);
+        let rendered = self.render(&slot, client, inbound.message.agent_description.as_ref().map(attributes));
         let (result, send) = self.update_slot(&slot, Some(client), |update| {
+            update.rendered = rendered;
             update.admit(client, registration).map(|()| update.receive(client, inbound, request))
         });
         let (violation, state) = (result?, slot.lock());
@@ -143,6 +158,21 @@ impl Bridge {
         Ok(exchange)
     }
 
+    /// Removes secrets from the texts of a message, while the agent is not locked.
+    fn redact(&self, slot: &AgentSlot, client: &AgentClient, inbound: &mut Inbound) {
+        if searched_bytes(&mut inbound.message) == 0 {
+            return;
+        }
+        let last_fleet = {
+            let state = slot.lock();
+            let is_same_client = state.principal().is_some_and(|it| it.identity == client.principal.identity);
+            state.assignment.known_secrets.clone().filter(|_| is_same_client)
+        };
+        let inputs = self.read_inputs(inbound.uid, client.connection.share, Vec::new());
+        let secrets = KnownSecrets::new(&client.principal, last_fleet, &inputs);
+        redact_message(&mut inbound.message, &secrets.redactors());
+    }
+
     /// Creates the session of an agent, if the client may connect for it.
     fn create_session(
         &self,
@@ -150,9 +180,15 @@ impl Bridge {
         uid: InstanceUid,
         registration: AgentRegistration,
     ) -> Result<AgentSlot, AuthorizationError> {
-        let share_key = client.principal.share_key(client.connection.remote.ip());
+        let share_key = client.connection.share;
+        let memory = self
+            .settings
+            .memory
+            .account(share_key)
+            .reserve(SESSION_BYTES)
+            .map_err(|OverBudget| AuthorizationError::OverBudget)?;
         let inputs = self.read_inputs(uid, share_key, vec![Arc::clone(&client.principal)]);
-        let mut state = AgentState::new(uid, share_key, &inputs.objects, self.settings.http_silence);
+        let mut state = AgentState::new(uid, memory, &inputs.objects, self.settings.http_silence);
         // The writer may still know a claim number of a dropped session. This session must not repeat it.
         state.status.claim_number = rand::random_range(0..u64::MAX / 2);
         let previous = self.renamed_uids.lock().previous_uid(uid);
@@ -177,6 +213,17 @@ impl Bridge {
         let reason = match error {
             AuthorizationError::NoAccess(reason) => reason,
             AuthorizationError::UidTaken(conflict) => return self.assign_new_uid(client, uid, registration, conflict),
+            AuthorizationError::OverBudget => {
+                self.metrics.sessions_refused.inc();
+                if let Some(count) = self.memory_warning_limiter.record(client.connection.share, &(), now().instant) {
+                    tracing::warn!(identity = %client.principal.identity, count, error = %OverBudget, "refused agents of a credential");
+                }
+                return retry_later(
+                    uid,
+                    &format!("the credential has too many agents or too large reports: {OverBudget}"),
+                    RETRY_AFTER_OVERLOAD,
+                );
+            }
             AuthorizationError::NoCapacity => {
                 self.metrics.sessions_refused.inc();
                 return retry_later(

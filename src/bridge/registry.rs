@@ -54,7 +54,7 @@ impl AgentRegistry {
     pub fn insert(&self, state: AgentState) -> Option<AgentSlot> {
         let (slots, shares) = &mut *self.slots.write();
         let uid = state.session.uid();
-        if !slots.contains_key(&uid) && shares.acquire(state.share_key) {
+        if !slots.contains_key(&uid) && shares.acquire(state.share_key()) {
             self.count.inc();
             slots.insert(uid, Arc::new(Mutex::new(state)));
         }
@@ -66,7 +66,7 @@ impl AgentRegistry {
         let (slots, shares) = &mut *self.slots.write();
         let unused = slots.get_mut(&uid).and_then(Arc::get_mut).map(Mutex::get_mut);
         let Some(state) = unused.filter(|state| is_obsolete(state)) else { return };
-        shares.release(state.share_key);
+        shares.release(state.share_key());
         slots.remove(&uid);
         self.count.dec();
         if slots.capacity() > 4 * (slots.len() + 64) {
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     fn entry(uid: InstanceUid) -> AgentState {
-        AgentState::new(uid, ShareKey::default(), &[], Duration::from_secs(300))
+        AgentState::new(uid, opamp::memory::MemoryAccount::unlimited().empty(), &[], Duration::from_secs(300))
     }
 
     #[test]

@@ -18,7 +18,8 @@ use crate::{
 
 impl AgentViews for Bridge {
     fn view(&self, uid: &InstanceUid) -> Option<AgentView> {
-        let has_many_sessions = self.sessions.has_many_sessions(self.sessions.inspect(*uid, |state| state.share_key)?);
+        let has_many_sessions =
+            self.sessions.has_many_sessions(self.sessions.inspect(*uid, |state| state.share_key())?);
         self.sessions.inspect(*uid, |state| {
             let has_low_priority = state.awaits_second_poll || state.object.is_none() && has_many_sessions;
             state.awaits_second_poll = has_low_priority && state.session.presence()?.single_poll_at().is_some();
@@ -72,12 +73,8 @@ impl StoreObserver for Bridge {
 }
 
 impl Bridge {
-    pub(super) fn store_text(
-        &self,
-        uid: InstanceUid,
-        ReportedText { text, summary, fleet, fleets_to_redact }: &ReportedText,
-    ) {
-        let result = self.parts.effective_configs.put(uid, text, fleet, &fleets_to_redact.iter().map(AsRef::as_ref));
+    pub(super) fn store_text(&self, uid: InstanceUid, ReportedText { text, summary, fleet, secrets }: &ReportedText) {
+        let result = self.parts.effective_configs.put(uid, text, fleet, &secrets.redactors());
         let is_ours = self.sessions.inspect(uid, |state| {
             state.effective_config.get_or_insert_default().record_submission(fleet, summary, result, now().instant);
             state.status.is_ours()

@@ -4,14 +4,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{ResourceExt as _, runtime::watcher::Event};
-use opamp::InstanceUid;
+use opamp::{InstanceUid, memory::MemoryBudget};
 use parking_lot::RwLock;
 use rustls_pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
@@ -29,8 +29,10 @@ use super::{
 };
 use crate::{
     api::identity::Identity,
-    kubernetes::{ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
+    kubernetes::{Kept, ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
 };
+
+const KEPT: Kept = Kept::Content("certificates");
 
 /// How many changes a slow subscriber can be behind. A subscriber that is further behind gets an error and must read
 /// everything.
@@ -39,6 +41,8 @@ const CHANGE_CHANNEL_CAPACITY: usize = 1024;
 /// The certificates of all agents. Clones share one cache.
 #[derive(Clone)]
 pub struct CertificateCache {
+    /// The budget of the watch, once it runs.
+    budget: Arc<OnceLock<MemoryBudget>>,
     known: Arc<RwLock<CachedCertificates>>,
     changes: broadcast::Sender<InstanceUid>,
     synced: watch::Sender<bool>,
@@ -56,13 +60,14 @@ impl CertificateCache {
             last_ca: "".into(),
         };
         let changes = broadcast::Sender::new(CHANGE_CHANNEL_CAPACITY);
-        Self { known: Arc::new(RwLock::new(known)), changes, synced: watch::Sender::new(false) }
+        Self { budget: Arc::default(), known: Arc::new(RwLock::new(known)), changes, synced: watch::Sender::new(false) }
     }
 
     /// Watches the Secrets in the scope that the cache was created for, until the future is dropped.
     pub async fn run(self, watches: WatchClient, scope: Scope) {
         let config = watch_config().fields(&format!("type={AGENT_CERTIFICATE_TYPE}"));
-        let mut events = watches.watch_scope::<Secret>(&scope, &config);
+        self.budget.get_or_init(|| watches.budget().clone());
+        let mut events = watches.watch_scope::<Secret>(&scope, &config, KEPT);
         while let Some((part, event)) = events.next().await {
             self.apply_event(&part, event);
         }
@@ -90,6 +95,13 @@ impl CertificateCache {
         let mut secret = Secret::default();
         (secret.metadata.namespace, secret.metadata.name) = (Some(key.namespace.clone()), Some(key.name.clone()));
         self.apply_event(&None, Event::Delete(secret));
+    }
+
+    /// Returns whether the memory share of a namespace has room for another certificate request.
+    #[must_use]
+    pub fn has_room(&self, namespace: &str) -> bool {
+        const REQUEST_BYTES: usize = 256 << 10;
+        self.budget.get().is_none_or(|budget| KEPT.account(budget, namespace).room() >= REQUEST_BYTES)
     }
 
     fn update(&self, known: &mut CachedCertificates, part: &WatchNamespace, event: Event<Secret>) {

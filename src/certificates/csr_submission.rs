@@ -8,6 +8,7 @@ use kube::{
     Api, Client,
     api::{Patch, PatchParams},
 };
+use opamp::memory::OverBudget;
 
 use super::{
     certificate_cache::CertificateCache,
@@ -47,6 +48,9 @@ pub enum CertificateRequestSubmission {
 /// Why a request was not submitted. No variant contains data from the request.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum SubmitRequestError {
+    /// The certificates and requests of the namespace need too much memory.
+    #[error("the namespace has too many certificate requests: {0}")]
+    OverBudget(OverBudget),
     /// The API server failed, or could not be reached.
     #[error("the certificate request could not be stored: {0}")]
     Write(#[source] RequestError),
@@ -130,6 +134,9 @@ impl CertificateRequestSubmitter {
         now: Timestamp,
     ) -> Result<CertificateRequestSubmission, SubmitRequestError> {
         let secret = holder.request_secret(request);
+        if !self.certificates.has_room(&holder.namespace) {
+            return Err(SubmitRequestError::OverBudget(OverBudget));
+        }
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), &holder.namespace);
         let key = ObjectKey::of(&secret);
         self.check_key_limit(holder, &key, now)?;

@@ -20,7 +20,8 @@ type ReconciledPackages = ReconciledObjects<AgentPackage, Option<PackageFault>>;
 
 /// Runs the controller until the future is dropped.
 pub async fn run(all: Arc<ReconciledPackages>, context: &Arc<LeaderContext>) {
-    let reconcile = |object, context| reconcile(object, Arc::clone(&all), context);
+    let shared = Arc::clone(&all);
+    let reconcile = move |object, context| reconcile(object, Arc::clone(&shared), context);
     all.run(context.fleets.named_objects::<AgentPackage>(), reconcile, context).await;
 }
 

@@ -12,13 +12,15 @@ use serde_json::{Value, json};
 
 use super::{
     context::Context,
-    inputs::watches::WatchedKind,
     runtime::{RESYNC_INTERVAL, ReconcileError, ReconcileResult, ReconciledObjects},
     status_update::StatusUpdate,
 };
-use crate::{api::FIELD_MANAGER, kubernetes::ObjectKey};
+use crate::{
+    api::FIELD_MANAGER,
+    kubernetes::{ObjectKey, Watchable},
+};
 
-impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
+impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     /// Applies a plan that changes only the status.
     pub async fn apply(&self, object: &K, update: Option<StatusUpdate>, context: &Context) -> ReconcileResult {
         self.check_write_interval(&ObjectKey::of(object))?;
@@ -28,7 +30,7 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
 }
 
 /// Writes the status of an object, then its events. Returns the updated object.
-pub async fn update_status<K: WatchedKind>(
+pub async fn update_status<K: Watchable>(
     object: &K,
     update: StatusUpdate,
     context: &Context,
@@ -40,14 +42,14 @@ pub async fn update_status<K: WatchedKind>(
 }
 
 /// Patches the status of an object, unless the object has changed since it was read.
-pub async fn patch_status<K: WatchedKind>(client: &Client, object: &K, status: Value) -> kube::Result<K> {
+pub async fn patch_status<K: Watchable>(client: &Client, object: &K, status: Value) -> kube::Result<K> {
     let api: Api<K> = Api::namespaced(client.clone(), &object.namespace().unwrap_or_default());
     let patch = json!({"metadata": {"resourceVersion": object.resource_version()}, "status": status});
     api.patch_status(&object.name_any(), &PatchParams::apply(FIELD_MANAGER), &Patch::Merge(patch)).await
 }
 
 /// Deletes an object, unless it was replaced or has changed. The API server never uses a `resourceVersion` twice.
-pub async fn delete<K: WatchedKind>(client: &Client, object: &ObjectKey, version: &str) -> kube::Result<()> {
+pub async fn delete<K: Watchable>(client: &Client, object: &ObjectKey, version: &str) -> kube::Result<()> {
     let preconditions = Preconditions { resource_version: Some(version.into()), uid: None };
     let api: Api<K> = Api::namespaced(client.clone(), &object.namespace);
     api.delete(&object.name, &DeleteParams::default().preconditions(preconditions)).await?;

@@ -84,7 +84,7 @@ impl LeaderContext {
         // This cannot fail, because the cache owns the sender.
         let _ = replica.fleet_cache.synced().wait_for(|synced| *synced).await;
         Self {
-            fleets: ReconciledObjects::watch(watches, &replica.metrics).await,
+            fleets: ReconciledObjects::watch(watches, &replica).await,
             named_inputs,
             sources: Arc::new(Sources::watch(watches, replica.client.clone(), replica.requests.clone()).await),
             members: ArcSwap::from_pointee(group_by_fleet(replica.agents.all())),

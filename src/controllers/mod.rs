@@ -105,9 +105,9 @@ async fn wait_for_access_change(skipped: &mut BTreeSet<String>, replica: &Contex
 
 /// Lists all objects. Returns the future that runs the controllers.
 async fn load_controllers(replica: Arc<Context>, mut watches: InputWatches) -> impl Future<Output = ()> {
-    let configs = Arc::new(ReconciledObjects::watch(&mut watches, &replica.metrics).await);
-    let settings = Arc::new(ReconciledObjects::watch(&mut watches, &replica.metrics).await);
-    let packages = Arc::new(ReconciledObjects::watch(&mut watches, &replica.metrics).await);
+    let configs = Arc::new(ReconciledObjects::watch(&mut watches, &replica).await);
+    let settings = Arc::new(ReconciledObjects::watch(&mut watches, &replica).await);
+    let packages = Arc::new(ReconciledObjects::watch(&mut watches, &replica).await);
     let stores = (configs.store.clone(), settings.store.clone(), packages.store.clone());
     let named_inputs = move |fleet: &_, inputs: &mut InputSnapshot| NamedInputs {
         remote_configs: inputs.add_named(fleet, &stores.0),

@@ -11,21 +11,24 @@ use kube::{
         reflector::{ObjectRef, Store},
     },
 };
+use opamp::shares::ShareKey;
+use opamp_server::work::{Concurrency, FairQueue};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::{sync::broadcast, task::spawn_blocking, time::Instant};
 use tokio_stream::wrappers::BroadcastStream;
 
 use super::{
+    context::Context,
     inputs::{
         InputSnapshot, InputVersions,
         debounce::Debounce,
-        watches::{InputKey, InputWatches, WatchedKind, object_ref},
+        watches::{InputKey, InputWatches, object_ref},
     },
     metrics::ControllerMetrics,
 };
 use crate::{
     api::agent_fleet::AgentFleet,
-    kubernetes::{ObjectKey, RequestError},
+    kubernetes::{ObjectKey, RequestError, Watchable},
     revisions::{
         compile::FleetInput,
         references::{ResolvedReferences, UnresolvedReference},
@@ -37,7 +40,11 @@ use crate::{
 pub const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent reconciles of one kind. After a start, all objects are due at once. With more requests,
 /// the API server would also refuse those for the status of agents.
-pub const CONCURRENCY: u16 = 5;
+pub const CONCURRENCY: usize = 5;
+
+/// [`CONCURRENCY`] applies to each namespace. Two more turns stay for the others, so that they do not wait for its slow
+/// reconciles.
+const TURNS: Concurrency = Concurrency { client: CONCURRENCY, namespace: CONCURRENCY, total: CONCURRENCY + 2 };
 /// Minimum time between two writes for an object. By then, the watch has normally shown the first one.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry delay starts at [`WRITE_INTERVAL`], and doubles up to this limit.
@@ -60,11 +67,12 @@ pub enum ReconcileError {
 pub type ReconcileResult = Result<Action, ReconcileError>;
 
 /// All objects of the kind `K`. `R` is the result that a reconcile computes from the inputs of an object.
-pub struct ReconciledObjects<K: WatchedKind, R> {
+pub struct ReconciledObjects<K: Watchable, R> {
     pub store: Store<K>,
     states: Arc<Mutex<BTreeMap<ObjectKey, ReconcileState<R>>>>,
     changes: broadcast::Sender<InputKey>,
     metrics: ControllerMetrics,
+    heavy_work: FairQueue,
 }
 
 struct ReconcileState<R> {
@@ -78,19 +86,25 @@ struct ReconcileState<R> {
     retry_delay: Duration,
 }
 
-impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
+impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     /// Starts the watch, and waits until the objects are listed.
-    pub async fn watch(watches: &mut InputWatches, metrics: &ControllerMetrics) -> Self {
+    pub async fn watch(watches: &mut InputWatches, replica: &Context) -> Self {
         let store = watches.reflect().await;
-        Self { store, states: Arc::default(), changes: watches.changes.clone(), metrics: metrics.clone() }
+        Self {
+            store,
+            states: Arc::default(),
+            changes: watches.changes.clone(),
+            metrics: replica.metrics.clone(),
+            heavy_work: replica.fleet_cache.heavy_work.clone(),
+        }
     }
 
     /// Runs the controller. It reconciles an object at the start, when the object or a tracked input changes, and when
     /// `triggers` names it.
-    pub async fn run<C, F: Future<Output = ReconcileResult> + Send + 'static>(
+    pub async fn run<C: Send + Sync + 'static, F: Future<Output = ReconcileResult> + Send + 'static>(
         &self,
         triggers: impl Stream<Item = Vec<ObjectKey>> + Send + 'static,
-        reconcile: impl Fn(Arc<K>, Arc<C>) -> F,
+        reconcile: impl Fn(Arc<K>, Arc<C>) -> F + Clone + Send + 'static,
         context: &Arc<C>,
     ) {
         let (states, store) = (Arc::clone(&self.states), self.store.clone());
@@ -102,12 +116,22 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
             let itself = (changed.0 == K::kind(&())).then_some(&changed.1);
             readers.map(|inputs| &inputs.object).chain(itself).cloned().collect()
         });
+        let (turns, store) = (FairQueue::new(TURNS), self.store.clone());
+        let in_turn = move |object: Arc<K>, context| {
+            let (turns, store, reconcile) = (turns.clone(), store.clone(), reconcile.clone());
+            async move {
+                let key = ObjectKey::of(&*object);
+                let _turn = turns.turn(share_key(&key)).await;
+                // The object may have changed while it waited.
+                let Some(object) = store.get(&object_ref(&key)) else { return Ok(Action::requeue(Duration::ZERO)) };
+                Box::pin(reconcile(object, context)).await
+            }
+        };
         let mut results = Box::pin(
             Controller::for_stream(stream::pending(), self.store.clone())
-                .with_config(controller::Config::default().concurrency(CONCURRENCY))
                 .reconcile_all_on(stream::once(ready(())))
                 .reconcile_on(stream::select(affected, triggers).flat_map(stream::iter).map(|key| object_ref(&key)))
-                .run(reconcile, |object, error, _| self.retry(&ObjectKey::of(&*object), error), Arc::clone(context)),
+                .run(in_turn, |object, error, _| self.retry(&ObjectKey::of(&*object), error), Arc::clone(context)),
         );
         while let Some(result) = results.next().await {
             if let Err(controller::Error::ObjectNotFound(deleted)) = result {
@@ -164,7 +188,9 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         self.state(&inputs.object).debounce = Debounce::default();
         let references = inputs.resolve(&inputs.references).await?;
         let is_unreadable = references.values().any(|value| matches!(value, Err(UnresolvedReference::Unreadable(_))));
+        let turn = self.heavy_work.turn(share_key(&inputs.object)).await;
         let result = spawn_blocking(move || compute(&references)).await;
+        drop(turn);
         let result = Arc::new(result.unwrap_or_else(|panic| resume_unwind(Box::new(panic))));
         self.set_result(&inputs.object, Arc::clone(&result), is_unreadable.then_some(RESYNC_INTERVAL));
         Ok(result)
@@ -173,6 +199,13 @@ impl<K: WatchedKind, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     /// Stores the result of an object until an input changes or `lifetime` has passed.
     pub fn set_result(&self, object: &ObjectKey, result: Arc<R>, lifetime: Option<Duration>) {
         self.state(object).result = Some((result, lifetime.map(|lifetime| Instant::now() + lifetime)));
+    }
+
+    /// Computes the result of an object again after this time at the latest.
+    pub fn limit_lifetime(&self, object: &ObjectKey, lifetime: Duration) {
+        if let Some((_, expiry)) = &mut self.state(object).result {
+            expiry.get_or_insert_with(|| Instant::now() + lifetime);
+        }
     }
 
     /// Records the outcome of the writes for an object, and delays its next write.
@@ -229,4 +262,9 @@ impl<R: Send + Sync + 'static> ReconciledObjects<AgentFleet, R> {
         let is_current = inputs.iter().all(|(input, version)| used.get(input) == Some(version));
         (is_current && *version == fleet.resource_version()).then(|| Arc::clone(result))
     }
+}
+
+/// Returns the key under which the leader works for the namespace of an object, and keeps its results.
+pub fn share_key(object: &ObjectKey) -> ShareKey {
+    ShareKey::of("controllers", Some(&object.namespace))
 }

@@ -9,7 +9,7 @@ use std::{
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::{core::PartialObjectMeta, runtime::watcher::Event};
-use opamp::{InstanceUid, time::retry_delay};
+use opamp::{InstanceUid, shares::ShareUsage, time::retry_delay};
 
 use super::secret::{EffectiveConfigSecret, RedactedConfig, fleet_prefix};
 use crate::{
@@ -124,7 +124,10 @@ impl EffectiveConfigQueue {
                 self.remember_rejected(&key, agent);
                 return SubmitResult::Rejected(NotStored::TooMany);
             }
-            if self.waiting_bytes() + config.size > MAX_WAITING_BYTES {
+            let free = MAX_WAITING_BYTES.saturating_sub(self.waiting_bytes());
+            let of_namespace = self.waiting.iter().filter(|(other, _)| other.namespace == key.namespace);
+            let share = ShareUsage { client: of_namespace.map(|(_, waiting)| waiting.config.size).sum(), namespace: 0 };
+            if config.size > free || !share.may_grow(free) {
                 return SubmitResult::QueueFull;
             }
         }

@@ -14,12 +14,15 @@ use k8s_openapi::{
 use kube::{Resource, ResourceExt, core::PartialObjectMeta};
 use opamp::{offers::OfferHash, reports::EffectiveConfigText};
 
-use super::redaction::{redact, redact_known_secrets};
+use super::redaction::redact;
 use crate::{
     api::{FLEET_LABEL, agent::NotStored, agent_fleet::AgentFleet},
     fleets::FleetEntry,
     kubernetes::ObjectKey,
-    revisions::revision_secret::{MANAGED_BY, MANAGED_BY_LABEL},
+    revisions::{
+        revision_secret::{MANAGED_BY, MANAGED_BY_LABEL},
+        secret_redactor::{self, SecretRedactor},
+    },
 };
 
 /// The type of the Secrets that hold effective configurations.
@@ -57,29 +60,19 @@ pub struct RedactedConfig {
 }
 
 impl RedactedConfig {
-    /// Redacts a configuration that an agent of `fleet` reports. `secret_sources` are the fleets whose secrets may
-    /// occur in it.
-    pub fn of<'f>(
-        text: &EffectiveConfigText,
-        fleet: &FleetEntry,
-        secret_sources: &(impl Iterator<Item = &'f FleetEntry> + Clone),
-    ) -> Result<Self, NotStored> {
+    /// Redacts a configuration that an agent of `fleet` reports. `secrets` are those that may occur in it.
+    pub fn of(text: &EffectiveConfigText, fleet: &FleetEntry, secrets: &[&SecretRedactor]) -> Result<Self, NotStored> {
         let size: usize = text.files.values().map(|file| file.body.len()).sum();
         let names: usize = text.files.keys().map(String::len).sum();
         if size > MAX_BYTES || text.files.len() > MAX_FILES || names > MAX_NAMES {
             return Err(NotStored::TooLarge);
         }
-        let mut files = BTreeMap::new();
+        let (mut files, mut size) = (BTreeMap::new(), 0);
         for (name, file) in &text.files {
-            let body = std::str::from_utf8(&file.body).ok().and_then(|body| redact(body, secret_sources));
-            files.insert(
-                redact_known_secrets(name, secret_sources.clone()).into_owned(),
-                body.ok_or(NotStored::NotYaml)?,
-            );
-        }
-        let size = files.values().map(String::len).sum();
-        if size > MAX_REDACTED {
-            return Err(NotStored::TooLarge);
+            let body = std::str::from_utf8(&file.body).map_err(|_| NotStored::NotYaml)?;
+            let body = redact(body, secrets, MAX_REDACTED - size)?;
+            size += body.len();
+            files.insert(secret_redactor::redact(secrets, name).into_owned(), body);
         }
         Ok(Self::new(files, fleet, size))
     }

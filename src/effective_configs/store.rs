@@ -6,7 +6,7 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client, api::PostParams, core::PartialObjectMeta};
 use opamp::{InstanceUid, reports::EffectiveConfigText};
-use opamp_server::now;
+use opamp_server::{now, work::off_runtime};
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
@@ -20,7 +20,8 @@ use super::{
 use crate::{
     api::FIELD_MANAGER,
     fleets::FleetEntry,
-    kubernetes::{ApiRequests, ObjectKey, RequestError, Scope, WatchClient, watch_config},
+    kubernetes::{ApiRequests, Kept, ObjectKey, RequestError, Scope, WatchClient, watch_config},
+    revisions::secret_redactor::SecretRedactor,
 };
 
 /// Interval for asking agents for their texts again when there is space.
@@ -62,16 +63,16 @@ impl Store {
         Self { shared: Arc::new(EffectiveConfigStoreInner { queue, scope, requests, wake: Notify::new() }) }
     }
 
-    /// Redacts and stores the configuration that an agent of `fleet` reports. `secret_sources` are the fleets whose
-    /// secrets may occur in it. Returns after the redaction and does not wait for the write.
-    pub fn put<'f>(
+    /// Redacts and stores the configuration that an agent of `fleet` reports. `secrets` are those that may occur in
+    /// it. Returns after the redaction and does not wait for the write.
+    pub fn put(
         &self,
         agent: InstanceUid,
         text: &EffectiveConfigText,
         fleet: &FleetEntry,
-        secret_sources: &(impl Iterator<Item = &'f FleetEntry> + Clone),
+        secrets: &[&SecretRedactor],
     ) -> SubmitResult {
-        let config = RedactedConfig::of(text, fleet, secret_sources);
+        let config = off_runtime(|| RedactedConfig::of(text, fleet, secrets));
         let mut queue = self.shared.queue.lock();
         queue.cancel(agent);
         self.shared.wake.notify_one();
@@ -95,7 +96,7 @@ impl Store {
         let shared = &*self.shared;
         let config = watch_config().fields(&format!("type={EFFECTIVE_CONFIG_TYPE}"));
         // Watch only the metadata, because the content may contain secrets that were not recognized.
-        let mut events = watches.watch_scope::<PartialObjectMeta<Secret>>(&shared.scope, &config);
+        let mut events = watches.watch_scope::<PartialObjectMeta<Secret>>(&shared.scope, &config, Kept::Summary);
         let watch = async {
             while let Some((part, event)) = events.next().await {
                 let changes = shared.queue.lock().apply(&part, event);

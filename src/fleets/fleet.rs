@@ -18,7 +18,11 @@ use crate::{
         identity::{Audience, Identity},
         selector::AttributeSelector,
     },
-    revisions::{credentials::Credentials, revision::SecretContent, secret_redactor::SecretRedactor},
+    revisions::{
+        credentials::Credentials,
+        revision::SecretContent,
+        secret_redactor::{SecretRedactor, redact},
+    },
 };
 
 /// Operator-wide restrictions that no fleet can override.
@@ -273,15 +277,10 @@ impl FleetEntry {
         }
     }
 
-    /// Redacts the fleet's secrets in a text that an agent reports: content of its revisions that comes from Secrets,
-    /// and its credentials. Every reported text must pass through this function before it is stored, logged or
-    /// displayed.
+    /// Redacts the fleet's secrets in a text: current and previous content from Secrets, and credentials.
     #[must_use]
-    pub fn redact<'t>(&self, reported: &'t str) -> Cow<'t, str> {
-        self.redactors().fold(Cow::Borrowed(reported), |text, redactor| match text {
-            Cow::Borrowed(text) => redactor.redact(text),
-            Cow::Owned(text) => Cow::Owned(redactor.redact(&text).into_owned()),
-        })
+    pub fn redact<'t>(&self, text: &'t str) -> Cow<'t, str> {
+        redact(&self.redactors().collect::<Vec<_>>(), text)
     }
 
     /// Returns whether [`Self::redact`] knows all secrets that agents may quote. This is not the case until this
@@ -294,23 +293,11 @@ impl FleetEntry {
         }
     }
 
-    /// Returns whether [`Self::redact`] has any secrets to redact.
-    #[must_use]
-    pub fn has_secrets(&self) -> bool {
-        self.redactors().any(|redactor| !redactor.is_empty())
-    }
-
-    fn redactors(&self) -> impl Iterator<Item = &SecretRedactor> {
+    /// Returns the redactors that know a secret of the fleet.
+    pub fn redactors(&self) -> impl Iterator<Item = &SecretRedactor> {
         let contents = self.revisions().map(|revision| revision.secrets());
-        contents.chain(self.credentials.as_ref().map(|credentials| credentials.redactor()))
-    }
-
-    /// Returns whether both entries offer the same revisions with the same credentials.
-    #[must_use]
-    pub fn offers_same_as(&self, other: &Self) -> bool {
-        self.uid == other.uid
-            && self.credentials == other.credentials
-            && self.revisions().map(|r| r.hash()).eq(other.revisions().map(|r| r.hash()))
+        let credentials = self.credentials.as_ref().map(|credentials| credentials.redactor());
+        contents.chain(credentials).filter(|redactor| !redactor.is_empty())
     }
 
     /// Returns the revisions that the fleet offers, without duplicates.
@@ -447,11 +434,8 @@ mod tests {
         assert_eq!(fleet.redact("old-canary, new-canary, other"), "[redacted], [redacted], other");
         let value = Credential { kind: CredentialKind::Value, value: "Bearer token-canary".into() };
         let values = BTreeMap::from([(SourceReference::secret("edge-token", "header"), value)]);
-        let bare = FleetEntry { offering: Offering::NoRevision, ..fleet.clone() };
         let rotated = FleetEntry { credentials: Some(Arc::new(Credentials::new("uid", &values))), ..fleet.clone() };
         assert_eq!(rotated.redact("old-canary, token-canary"), "[redacted], [redacted]");
-        assert!(!bare.has_secrets() && FleetEntry { credentials: rotated.credentials.clone(), ..bare }.has_secrets());
-        assert!(!fleet.offers_same_as(&rotated), "an agent may still quote the previous values");
     }
 
     fn named(status: serde_json::Value) -> RevisionReferences {

@@ -61,21 +61,9 @@ impl NamespaceInputs {
         compile(&fleet.spec, &self.named, &self.references, SecretContent::Offered)
     }
 
-    /// Fails if the fleet's revision would contain a placeholder. Credentials are not a part of a revision.
-    pub(super) fn check_readable(&self, fleet: &AgentFleet) -> Result<(), ForecastError> {
+    /// Returns whether the fleet's revision would contain a placeholder. Credentials are not a part of a revision.
+    pub(super) fn has_placeholders(&self, fleet: &AgentFleet) -> bool {
         let configs = fleet.spec.remote_configs.iter().filter_map(|entry| self.named.remote_configs.get(&entry.name));
-        let unreadable = configs.flat_map(|config| config.references()).find(|it| self.unreadable.contains(it));
-        unreadable.map_or(Ok(()), |reference| Err(ForecastError::Source(reference)))
+        configs.flat_map(|config| config.references()).any(|it| self.unreadable.contains(&it))
     }
-}
-
-/// Error returned when the effect on a fleet is unknown.
-#[derive(Debug, thiserror::Error)]
-pub enum ForecastError {
-    /// A file or a value of a template is unknown.
-    #[error("its files use {0}, which you cannot read")]
-    Source(SourceReference),
-    /// The revision is neither readable nor the result of the objects in the cluster.
-    #[error("you may not get the Secret of revision {0}, or it does not exist")]
-    Revision(String),
 }

@@ -1,12 +1,15 @@
 //! Predicts the revision and the rollout of each fleet.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use jiff::Timestamp;
 use kube::ResourceExt as _;
 
 use super::{
-    change::{ClusterChange, FleetEdit, ForecastError, NamespaceInputs},
+    change::{ClusterChange, FleetEdit, NamespaceInputs},
     members::{Membership, memberships, offered_revision},
     receivers::{KnownRevisions, PredictedResult, ReceivingAgent},
 };
@@ -21,11 +24,12 @@ use crate::{
         planner::{RolloutInputs, advance},
         preview::{StepPreview, preview},
     },
+    fleets::fleet::RevisionReferences,
     kubernetes::ObjectKey,
     revisions::{
         compile::{Compiled, not_ready_message},
         references::SourceReference,
-        revision::Revision,
+        revision::{Revision, RevisionHash},
         validation::credentials::validate_use,
     },
 };
@@ -43,6 +47,10 @@ pub struct FleetForecast<'a> {
     pub revisions: Option<[Revision; 2]>,
     /// The credentials that change. They reach all members at once.
     pub rotated: Vec<SourceReference>,
+    /// Whether content from Secrets is unknown. The hash of a new revision, and the order of the agents, are then unknown.
+    pub has_placeholders: bool,
+    /// The unreadable revisions that may differ from the objects in the cluster. The forecast assumes that they do not.
+    pub assumed: Vec<String>,
     /// The number of members after the change.
     pub members: usize,
     /// The members whose offer changes.
@@ -59,7 +67,7 @@ pub struct FleetForecast<'a> {
 
 /// Returns a forecast for each fleet that the change affects.
 #[must_use]
-pub fn forecast(change: &ClusterChange, now: Timestamp) -> Vec<(&FleetEdit, Result<FleetForecast<'_>, ForecastError>)> {
+pub fn forecast(change: &ClusterChange, now: Timestamp) -> Vec<(&FleetEdit, FleetForecast<'_>)> {
     let (mut revisions, agents) = (KnownRevisions::default(), memberships(change));
     change.revisions.iter().for_each(|revision| revisions.insert(revision.clone()));
     // Agents can come from any fleet, so all revisions must be known first.
@@ -68,23 +76,28 @@ pub fn forecast(change: &ClusterChange, now: Timestamp) -> Vec<(&FleetEdit, Resu
     let affected = edits.into_iter().filter_map(|(edit, compiled)| {
         let key = Some(ObjectKey::of(&edit.after));
         let mut moving = agents.iter().filter(|it| (it.before == key) != (it.after == key)).peekable();
-        let compiled = compiled.or_else(|| moving.peek().map(|_| Ok(CompiledEdit::default())))?;
+        let compiled = compiled.or_else(|| moving.peek().map(|_| CompiledEdit::default()))?;
         let members: Vec<_> = agents.iter().filter(|it| it.after == key).collect();
-        let result = compiled.and_then(|CompiledEdit { wanted, faults, rotated }| {
-            let mut forecast = FleetForecast { faults, rotated, members: members.len(), ..FleetForecast::default() };
-            for agent in moving {
-                let (counts, other) = if agent.after == key {
-                    (&mut forecast.joining, &agent.before)
-                } else {
-                    (&mut forecast.leaving, &agent.after)
-                };
-                *counts.entry(other.clone()).or_default() += 1;
-            }
-            forecast.add_rollout(&edit.after, wanted.as_deref(), &members, &revisions, now)?;
-            forecast.add_receivers(&edit.after, &members, &revisions)?;
-            Ok(forecast)
-        });
-        Some((edit, result))
+        let CompiledEdit { wanted, faults, rotated, has_placeholders, assumed } = compiled;
+        let mut forecast = FleetForecast {
+            faults,
+            rotated,
+            has_placeholders,
+            assumed,
+            members: members.len(),
+            ..FleetForecast::default()
+        };
+        for agent in moving {
+            let (counts, other) = if agent.after == key {
+                (&mut forecast.joining, &agent.before)
+            } else {
+                (&mut forecast.leaving, &agent.after)
+            };
+            *counts.entry(other.clone()).or_default() += 1;
+        }
+        forecast.add_rollout(&edit.after, wanted.as_deref(), &members, &revisions, now);
+        forecast.add_receivers(&edit.after, &members, &revisions);
+        Some((edit, forecast))
     });
     affected.collect()
 }
@@ -95,6 +108,8 @@ struct CompiledEdit {
     wanted: Option<String>,
     faults: Vec<String>,
     rotated: Vec<SourceReference>,
+    has_placeholders: bool,
+    assumed: Vec<String>,
 }
 
 /// Returns `None` if the fleet and its inputs stay the same. Adds both revisions to `known`, so that a user who may not
@@ -104,11 +119,13 @@ fn compile_edit(
     change: &ClusterChange,
     known: &mut KnownRevisions,
     now: Timestamp,
-) -> Option<Result<CompiledEdit, ForecastError>> {
+) -> Option<CompiledEdit> {
     let (fleet, [old_inputs, inputs]) = (&edit.after, change.inputs.get(&edit.after.namespace()?)?);
     let (old, new) = (edit.before.as_ref().map(|before| old_inputs.compile(before)), inputs.compile(fleet));
     let packed = old.iter().flatten().chain(&new).map(|compiled| compiled.revision.to_secret(fleet));
     packed.flat_map(|secret| Revision::from_secret(&secret)).for_each(|(_, revision)| known.insert(revision));
+    let old_hash = old.iter().flatten().map(|compiled| compiled.revision.hash()).next();
+    let assumed = assume_unreadable(fleet, old_hash, known);
     let credentials = old.iter().flatten().flat_map(|it| it.without_files.references());
     let is_rotated =
         |it: &SourceReference| inputs.references.get(it).is_some_and(|new| old_inputs.references.get(it) != Some(new));
@@ -118,8 +135,13 @@ fn compile_edit(
     if is_same && old.as_ref() == Some(&new) && rotated.is_empty() {
         return None;
     }
+    let has_placeholders = inputs.has_placeholders(fleet);
+    // With placeholders, only the status knows the real hash of the objects in the cluster.
+    let real_hash = |hash: RevisionHash| {
+        stored_update(fleet).filter(|_| has_placeholders && Some(hash) == old_hash).unwrap_or_else(|| hash.to_string())
+    };
     let (mut wanted, mut faults) = match new {
-        Ok(compiled) => (Some(compiled.revision.hash().to_string()), credential_faults(&compiled, inputs)),
+        Ok(compiled) => (Some(real_hash(compiled.revision.hash())), credential_faults(&compiled, inputs)),
         Err(faults) => (None, faults.into_iter().map(|(_, message)| message).collect()),
     };
     if let Some(pin) = &fleet.spec.revision {
@@ -127,7 +149,28 @@ fn compile_edit(
         wanted = kept.chain(wanted).find(|hash| short(hash) == pin);
         faults.extend(wanted.is_none().then(|| format!("spec.revision names {pin}, which the fleet does not keep")));
     }
-    Some(inputs.check_readable(fleet).map(|()| CompiledEdit { wanted, faults, rotated }))
+    Some(CompiledEdit { wanted, faults, rotated, has_placeholders, assumed })
+}
+
+/// Lets the objects in the cluster stand in for the revisions that the user may not read, because they are Secrets.
+/// Returns those for which that may be wrong: all but an update revision that differs only by its placeholders.
+fn assume_unreadable(fleet: &AgentFleet, in_cluster: Option<RevisionHash>, known: &mut KnownRevisions) -> Vec<String> {
+    let references = RevisionReferences::of(fleet.status.as_ref());
+    let unreadable: BTreeSet<_> =
+        references.distinct().chain(&fleet.spec.revision).filter(|hash| !known.contains(hash)).cloned().collect();
+    let content = known.content(in_cluster.map(|hash| hash.short()).as_deref());
+    for hash in &unreadable {
+        known.insert_as(hash.clone(), content.clone());
+    }
+    let is_in_cluster = |hash: &String| content.secret_bytes() > 0 && references.update.as_ref() == Some(hash);
+    unreadable.into_iter().filter(|hash| !is_in_cluster(hash)).collect()
+}
+
+/// Returns the complete hash of the fleet's update revision.
+fn stored_update(fleet: &AgentFleet) -> Option<String> {
+    let status = fleet.status.as_ref()?;
+    let mut hashes = status.revisions.iter().map(|record| &record.hash);
+    hashes.find(|hash| Some(short(hash)) == status.update_revision.as_deref()).cloned()
 }
 
 fn credential_faults(compiled: &Compiled, inputs: &NamespaceInputs) -> Vec<String> {
@@ -152,7 +195,7 @@ impl<'a> FleetForecast<'a> {
         members: &[&Membership<'a>],
         known: &KnownRevisions,
         now: Timestamp,
-    ) -> Result<(), ForecastError> {
+    ) {
         let members = &members.iter().map(|member| Arc::clone(&member.agent)).collect::<Vec<_>>();
         let inputs = RolloutInputs {
             wanted,
@@ -170,22 +213,16 @@ impl<'a> FleetForecast<'a> {
         self.is_delayed = advance(fleet, inputs, now).status.update_revision != self.status.update_revision
             || fleet.spec.rollout.paused && rollout.phase == RolloutPhase::Progressing;
         let update = self.status.update_revision.as_deref().filter(|it| Some(*it) != before.update_revision.as_deref());
-        let (current, Some(update)) = (before.current_revision.as_deref(), update) else { return Ok(()) };
-        self.revisions = Some([known.content(current)?, known.content(Some(update))?]);
-        let concerned = known.compare(current, update)?.concerned(members, &fleet.uid().unwrap_or_default());
+        let (current, Some(update)) = (before.current_revision.as_deref(), update) else { return };
+        self.revisions = Some([known.content(current), known.content(Some(update))]);
+        let concerned = known.compare(current, update).concerned(members, &fleet.uid().unwrap_or_default());
         self.steps = (!concerned.is_empty()).then(|| preview(&fleet.spec.rollout, rollout, &concerned, now));
         if self.steps.iter().flatten().any(|step| step.agents.is_empty()) {
             self.faults.push("the selector of the first step matches no connected agent whose offer changes".into());
         }
-        Ok(())
     }
 
-    fn add_receivers(
-        &mut self,
-        fleet: &AgentFleet,
-        members: &[&Membership<'a>],
-        known: &KnownRevisions,
-    ) -> Result<(), ForecastError> {
+    fn add_receivers(&mut self, fleet: &AgentFleet, members: &[&Membership<'a>], known: &KnownRevisions) {
         let planned = AgentFleet { status: Some(self.status.clone()), ..fleet.clone() };
         let update =
             self.status.update_revision.as_deref().filter(|_| planned.rollout_phase() == RolloutPhase::Progressing);
@@ -197,10 +234,9 @@ impl<'a> FleetForecast<'a> {
             } else {
                 offered_revision(&member.agent, fleet)
             };
-            let first = known.receiver(member, first.as_deref())?;
+            let first = known.receiver(member, first.as_deref());
             self.immediate += usize::from(first.is_some());
-            self.receivers.extend(known.receiver(member, update.or(next.as_deref()))?.or(first));
+            self.receivers.extend(known.receiver(member, update.or(next.as_deref())).or(first));
         }
-        Ok(())
     }
 }

@@ -14,7 +14,7 @@ use crate::{
         identity::Identity,
     },
     fleets::{
-        AnonymousNamespaces, Assignment, AssignmentInput, EnrollingClient, FleetEntry, FleetSnapshot, Policy,
+        AnonymousNamespaces, AssignmentInput, EnrollingClient, FleetEntry, FleetSnapshot, Policy,
         fleet::{Offering, RevisionReferences},
     },
     kubernetes::ObjectKey,
@@ -69,8 +69,7 @@ fn snapshot<'a>(fleets: impl Iterator<Item = &'a AgentFleet>) -> FleetSnapshot {
 fn assign(agent: &AgentSummary, fleets: &FleetSnapshot) -> Option<ObjectKey> {
     let (identity, attributes) = (Identity::parse(agent.identity.as_ref()?)?, agent.attributes.to_attributes());
     let (client, namespace) = (EnrollingClient::recorded(&identity), Some(&*agent.namespace));
-    match fleets.assign(&AssignmentInput { uid: agent.uid, client, attributes: Some(&attributes), namespace }) {
-        Assignment::Matched(fleet, _) => Some(ObjectKey::new(&fleet.namespace, &fleet.name)),
-        Assignment::Unmatched(_) => None,
-    }
+    let (fleet, _) =
+        fleets.select(&AssignmentInput { uid: agent.uid, client, attributes: Some(&attributes), namespace }).ok()?;
+    Some(ObjectKey::new(&fleet.namespace, &fleet.name))
 }

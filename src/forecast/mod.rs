@@ -9,10 +9,8 @@ mod members;
 mod receivers;
 
 pub use self::{
-    change::{ClusterChange, FleetEdit, ForecastError, NamespaceInputs},
+    change::{ClusterChange, FleetEdit, NamespaceInputs},
     fleet::{FleetForecast, forecast},
     receivers::{PredictedResult, ReceivingAgent},
 };
-pub use crate::{
-    controllers::agent_fleet::rollout::preview::StepPreview, effective_configs::redaction::redact_document,
-};
+pub use crate::controllers::agent_fleet::rollout::preview::StepPreview;

@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, slice, sync::Arc};
 
-use opamp::{InstanceUid, reports::Attributes};
+use opamp::{InstanceUid, memory::MemoryAccount, reports::Attributes};
 
-use super::{change::ForecastError, members::Membership};
+use super::members::Membership;
 use crate::{
     api::agent::Agent,
     controllers::agent_fleet::concerned_agents::RevisionComparison,
@@ -39,44 +39,47 @@ pub enum PredictedResult {
     Fails(String),
 }
 
-/// Revisions by their short hashes.
+/// Revisions by their short hashes. An unknown revision is empty.
 #[derive(Default)]
 pub(super) struct KnownRevisions(BTreeMap<String, (Revision, Arc<LoadedRevision>)>);
 
 impl KnownRevisions {
     pub fn insert(&mut self, revision: Revision) {
+        self.insert_as(revision.hash().short(), revision);
+    }
+
+    /// Adds content that stands in for the revision with this short hash.
+    pub fn insert_as(&mut self, hash: String, revision: Revision) {
         let loaded = Arc::new(LoadedRevision::new(revision.hash(), revision.clone()));
-        self.0.insert(loaded.hash().short(), (revision, loaded));
+        self.0.insert(hash, (revision, loaded));
+    }
+
+    pub fn contains(&self, hash: &str) -> bool {
+        self.0.contains_key(hash)
     }
 
     /// Returns an empty revision for `None`.
-    pub fn content(&self, hash: Option<&str>) -> Result<Revision, ForecastError> {
-        hash.map_or_else(|| Ok(Revision::default()), |hash| Ok(self.get(hash)?.0.clone()))
+    pub fn content(&self, hash: Option<&str>) -> Revision {
+        hash.and_then(|hash| self.0.get(hash)).map(|(content, _)| content.clone()).unwrap_or_default()
     }
 
-    fn get(&self, hash: &str) -> Result<&(Revision, Arc<LoadedRevision>), ForecastError> {
-        self.0.get(hash).ok_or_else(|| ForecastError::Revision(hash.into()))
+    fn loaded(&self, hash: &str) -> Arc<LoadedRevision> {
+        let empty = || Arc::new(LoadedRevision::new(Revision::default().hash(), Revision::default()));
+        self.0.get(hash).map_or_else(empty, |(_, loaded)| Arc::clone(loaded))
     }
 
-    fn loaded(&self, hash: Option<&str>) -> Result<Option<Arc<LoadedRevision>>, ForecastError> {
-        hash.map(|hash| Ok(Arc::clone(&self.get(hash)?.1))).transpose()
-    }
-
-    pub fn compare(&self, from: Option<&str>, to: &str) -> Result<RevisionComparison, ForecastError> {
-        Ok(RevisionComparison::new(self.loaded(from)?, Arc::clone(&self.get(to)?.1), SecretContent::Offered))
+    pub fn compare(&self, from: Option<&str>, to: &str) -> RevisionComparison {
+        RevisionComparison::new(from.map(|from| self.loaded(from)), self.loaded(to), SecretContent::Offered)
     }
 
     /// Returns what happens if the agent is offered this revision, or `None` if it gets nothing new.
-    pub fn receiver<'a>(
-        &self,
-        member: &Membership<'a>,
-        to: Option<&str>,
-    ) -> Result<Option<ReceivingAgent<'a>>, ForecastError> {
+    pub fn receiver<'a>(&self, member: &Membership<'a>, to: Option<&str>) -> Option<ReceivingAgent<'a>> {
         let (agent, from) = (&member.agent, member.revision.as_deref());
-        let Some(to) = to.filter(|to| Some(*to) != from) else { return Ok(None) };
-        let mut comparison = self.compare(from, to)?;
-        let Some(concerned) = comparison.concerned(slice::from_ref(agent), "").pop() else { return Ok(None) };
-        let (old, new, attributes) = (self.loaded(from)?, &self.get(to)?.1, agent.attributes.to_attributes());
+        let to = to.filter(|to| Some(*to) != from)?;
+        let mut comparison = self.compare(from, to);
+        let concerned = comparison.concerned(slice::from_ref(agent), "").pop()?;
+        let (old, new, attributes) =
+            (from.map(|from| self.loaded(from)), &self.loaded(to), agent.attributes.to_attributes());
         let files = new.offer(&agent.uid, &attributes, SecretContent::Offered).ok().flatten();
         let offered = old.as_ref().and_then(|old| old.offer(&agent.uid, &attributes, SecretContent::Offered).ok()?);
         // An agent that had no fleet, or that could not get its revision, may already run these files.
@@ -92,17 +95,17 @@ impl KnownRevisions {
         } else if gets_files {
             check_components(agent.uid, &attributes, member.components, new)
         } else if new.settings() == old.as_ref().and_then(|old| old.settings()) {
-            return Ok(None);
+            return None;
         } else {
             PredictedResult::Offered
         };
-        Ok(Some(ReceivingAgent {
+        Some(ReceivingAgent {
             uid: agent.uid,
             object: member.object,
             is_connected: agent.is_connected(),
             gets_files,
             result,
-        }))
+        })
     }
 }
 
@@ -112,7 +115,7 @@ fn check_components(
     names: Option<&str>,
     revision: &LoadedRevision,
 ) -> PredictedResult {
-    let required = revision.required_components(&uid, attributes);
+    let required = revision.render(&uid, attributes, SecretContent::Offered, &MemoryAccount::unlimited()).components;
     let Some(names) = names.filter(|names| !names.is_empty()) else {
         return if required.is_empty() { PredictedResult::Offered } else { PredictedResult::Unchecked };
     };

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use kube::{Client, Config, runtime::watcher};
 
+use super::responses::pruning;
+
 /// How long the API server keeps a watch open. This is short, because the age of a watch shows whether it still works,
 /// and opening it again costs only one request.
 const WATCH_SECONDS: u32 = 30;
@@ -18,7 +20,7 @@ pub fn client_without_retry(config: &Config) -> Result<Client, kube::Error> {
     let mut config = config.clone();
     config.default_retry = false;
     config.connect_timeout = Some(CONNECT_TIMEOUT);
-    Client::try_from(config)
+    Client::try_from(config).map(pruning)
 }
 
 /// Returns the configuration of a client for watches, which notices if the server stops responding. Requires

@@ -11,7 +11,9 @@ pub(crate) mod leases;
 mod object_cache;
 mod rate_limiter;
 mod requests;
+pub(crate) mod responses;
 mod scope;
+pub(crate) mod unreadable;
 mod watch;
 mod watch_ages;
 
@@ -22,5 +24,6 @@ pub use object_cache::{ObjectCache, ObjectCacheKey, ObjectChange, ObjectKey, Wat
 pub use rate_limiter::RateLimits;
 pub use requests::{ApiRequests, RequestError};
 pub use scope::Scope;
-pub use watch::WatchClient;
+pub use unreadable::Kept;
+pub use watch::{WatchClient, Watchable, map_event};
 pub use watch_ages::WatchAges;

@@ -2,19 +2,23 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     fmt::Display,
     sync::Arc,
 };
 
 use kube::{Resource, ResourceExt as _, core::ObjectMeta};
+use opamp::memory::{MemoryAccount, OverBudget};
 use serde::de::DeserializeOwned;
 
 use super::{
     connection_settings::{RevisionConnectionSettings, SourceReference, to_revision_settings},
+    credentials::texts_to_remember,
     packages::RevisionPackage,
     references::ResolvedReferences,
     revision::{MAX_ENTRIES, Revision, RevisionEntry, SecretContent},
     revision_secret::PackedRevision,
+    secret_redactor::SecretRedactor,
     validation::{
         collector_config::{Warning, find_undefined},
         credentials::validate,
@@ -24,9 +28,19 @@ use super::{
     },
 };
 use crate::api::{
-    agent_fleet::AgentFleetSpec, agent_package::AgentPackage, connection_settings::ConnectionSettings,
-    reasons::FleetReason, remote_config::RemoteConfig,
+    agent_fleet::AgentFleetSpec,
+    agent_package::AgentPackage,
+    connection_settings::ConnectionSettings,
+    reasons::FleetReason,
+    remote_config::{RemoteConfig, TemplateMode},
 };
+
+/// Maximum number of files of a revision that are templates. Each is rendered and parsed for each agent.
+const MAX_TEMPLATES: usize = 64;
+
+/// Maximum size of the content from Secrets in a revision, in bytes. Finding the secrets in it takes up to 50 times as
+/// much memory.
+const MAX_SECRET_BYTES: usize = 1 << 20;
 
 /// A kind of object that fleets name, and that becomes a part of their revisions.
 pub trait FleetInput: DeserializeOwned + Resource<DynamicType = ()> {
@@ -115,14 +129,36 @@ impl NamedInputs {
 }
 
 /// A valid revision.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Eq, PartialEq)]
 pub struct Compiled {
     /// The revision, ready to be stored in a Secret.
     pub revision: PackedRevision,
     /// All parts except the files. The credentials that they refer to must be stored before the revision is offered.
     pub without_files: Revision,
+    /// The texts from Secrets that the fleet redacts even after this revision is gone.
+    pub secrets: Vec<String>,
     /// Possible mistakes in the inputs.
     pub warnings: Vec<Warning>,
+}
+
+impl fmt::Debug for Compiled {
+    /// Omits the secrets.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Compiled")
+            .field("revision", &self.revision)
+            .field("warnings", &self.warnings)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Compiled {
+    /// Makes an account pay for the result as long as it exists.
+    pub fn paid_by(self, account: &MemoryAccount) -> Result<Self, OverBudget> {
+        let secrets: usize = self.secrets.iter().map(|text| SecretRedactor::pattern_bytes(text)).sum();
+        let bytes = self.revision.size() + self.without_files.memory_bytes() + secrets;
+        Ok(Self { revision: self.revision.paid_by(account.reserve(bytes)?), ..self })
+    }
 }
 
 /// A fault in the inputs, as the reason and message of a condition. The message never quotes content from a Secret.
@@ -151,8 +187,12 @@ pub fn compile(
     if let Some(fault) = check_secrets_need_tls(&revision, secrets) {
         return Err(vec![fault]);
     }
+    if let Some(fault) = check_size(&revision) {
+        return Err(vec![fault]);
+    }
     let packed = revision.pack().map_err(|error| vec![(FleetReason::TooLarge, error.to_string())])?;
-    Ok(Compiled { revision: packed, without_files: Revision { entries: Vec::new(), ..revision }, warnings })
+    let secrets = texts_to_remember(&SecretRedactor::of(&revision));
+    Ok(Compiled { revision: packed, without_files: Revision { entries: Vec::new(), ..revision }, secrets, warnings })
 }
 
 fn compile_files(
@@ -201,6 +241,22 @@ fn compile_settings(
 #[must_use]
 pub fn not_ready_message(name: &str, why: &dyn Display) -> String {
     format!("ConnectionSettings {name}: {why}")
+}
+
+/// Checks the parts of a revision that cost more than their size.
+fn check_size(revision: &Revision) -> Option<FleetFault> {
+    let entries = revision.entries.iter();
+    let templates: usize = entries.filter(|it| it.template == TemplateMode::Jinja).map(|it| it.files.len()).sum();
+    if templates > MAX_TEMPLATES {
+        return Some((
+            FleetReason::TooLarge,
+            format!("the fleet has {templates} templates, the limit is {MAX_TEMPLATES}"),
+        ));
+    }
+    let bytes = revision.secret_bytes();
+    let message =
+        || format!("the fleet has {bytes} bytes of files and values from Secrets, the limit is {MAX_SECRET_BYTES}");
+    (bytes > MAX_SECRET_BYTES).then(|| (FleetReason::TooLarge, message()))
 }
 
 fn check_secrets_need_tls(revision: &Revision, secrets: SecretContent) -> Option<FleetFault> {

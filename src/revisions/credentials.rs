@@ -6,6 +6,9 @@
 //! to shorten. An annotation maps the keys to readable references. Keys of current and previous enrollment tokens begin
 //! with `token-`. Agents with an issued certificate are not offered these tokens, even after the token's source
 //! was deleted.
+//!
+//! One more key lists the texts to redact: from the credentials, and from the Secrets in the fleet's revisions. It keeps
+//! the previous ones, because an agent may quote a rotated secret long after its revision is gone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +20,11 @@ use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{Resource, ResourceExt};
 use opamp::offers::OfferHash;
 
-use super::{connection_settings::SourceReference, revision_secret::owned_secret, secret_redactor::SecretRedactor};
+use super::{
+    connection_settings::SourceReference,
+    revision_secret::owned_secret,
+    secret_redactor::{MIN_SECRET_BYTES, SecretRedactor},
+};
 use crate::api::{agent_fleet::AgentFleet, enrollment::ENROLLMENT_TOKEN_TYPE};
 
 /// The type of the Secrets that hold credentials.
@@ -29,6 +36,12 @@ pub const REFERENCES_ANNOTATION: &str = "opamp.dev/references";
 
 const VALUE_KEY_PREFIX: &str = "value-";
 const TOKEN_KEY_PREFIX: &str = "token-";
+
+const REDACTED_KEY: &str = "redacted.json";
+
+/// Maximum size of the list of texts to redact, in bytes of memory. Current credentials are in it even above this size.
+/// A token needs about 200 bytes, and a private key about 15 kB.
+const MAX_REDACTED_BYTES: usize = 256 << 10;
 
 /// Returns the name of the Secret that holds a fleet's credentials.
 #[must_use]
@@ -72,11 +85,20 @@ impl fmt::Debug for Credential {
 }
 
 /// All stored credentials of a fleet.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Default, PartialEq)]
 pub struct Credentials {
     owner: String,
     entries: BTreeMap<String, Credential>,
+    /// The patterns of `redactor`, the newest first.
+    redacted: Vec<String>,
     redactor: SecretRedactor,
+}
+
+impl fmt::Debug for Credentials {
+    /// Omits the texts to redact.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Credentials").field("entries", &self.entries).finish_non_exhaustive()
+    }
 }
 
 impl Credentials {
@@ -100,13 +122,48 @@ impl Credentials {
     /// Reads the data of the Secret that belongs to the fleet with the UID `owner`.
     #[must_use]
     pub fn from_data<'a>(owner: &str, values: impl Iterator<Item = (&'a str, &'a [u8])>) -> Self {
-        let entries = values.filter_map(|(key, value)| parse_entry(key, value));
-        Self::from_entries(owner.into(), entries.collect())
+        let values: BTreeMap<&str, &[u8]> = values.collect();
+        let entries = values.iter().filter_map(|(key, value)| parse_entry(key, value)).collect();
+        let redacted = values.get(REDACTED_KEY).and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default();
+        Self::from_parts(owner.into(), entries, redacted)
     }
 
     fn from_entries(owner: String, entries: BTreeMap<String, Credential>) -> Self {
-        let redactor = SecretRedactor::of_texts(entries.values().map(|credential| &credential.value[..]));
-        Self { owner, entries, redactor }
+        let secrets = entries.values().map(|credential| &credential.value[..]).filter(|value| !is_public(value));
+        let redacted = SecretRedactor::of_texts(secrets).patterns().map(Into::into).collect();
+        Self::from_parts(owner, entries, redacted)
+    }
+
+    fn from_parts(owner: String, entries: BTreeMap<String, Credential>, mut redacted: Vec<String>) -> Self {
+        // Only another writer than the operator stores such texts.
+        redacted.retain(|text| text.len() >= MIN_SECRET_BYTES);
+        redacted.shrink_to_fit();
+        let redactor = SecretRedactor::of_patterns(redacted.iter().map(String::as_str));
+        Self { owner, entries, redacted, redactor }
+    }
+
+    /// Adds further texts to redact, as many as fit: those of the newest revision, then those that `previous` has.
+    #[must_use]
+    pub fn redacting(mut self, revision: &[String], previous: Option<&Self>) -> Self {
+        let mut known: BTreeSet<String> = self.redacted.iter().cloned().collect();
+        let mut bytes = self.redactor.memory_bytes();
+        for text in revision.iter().chain(previous.iter().flat_map(|previous| &previous.redacted)) {
+            if !known.insert(text.clone()) {
+                continue;
+            }
+            bytes += SecretRedactor::pattern_bytes(text);
+            if bytes > MAX_REDACTED_BYTES {
+                break;
+            }
+            self.redacted.push(text.clone());
+        }
+        Self::from_parts(self.owner, self.entries, self.redacted)
+    }
+
+    /// Returns whether both have the same credentials and redact the same texts.
+    #[must_use]
+    pub fn has_same_content(&self, other: &Self) -> bool {
+        self.entries == other.entries && self.redactor == other.redactor
     }
 
     /// Returns the UID of the fleet.
@@ -139,10 +196,10 @@ impl Credentials {
         &self.redactor
     }
 
-    /// Returns whether there are no credentials.
+    /// Returns whether there is nothing to store.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.entries.is_empty() && self.redacted.is_empty()
     }
 
     /// Adds the credentials of `other` for references that are missing here.
@@ -166,11 +223,33 @@ impl Credentials {
             .entries
             .iter()
             .map(|(digest, credential)| (key(credential.kind, digest), ByteString(credential.value.to_vec())));
-        let mut secret = owned_secret(fleet, credentials_secret_name(&self.owner), CREDENTIALS_TYPE, data.collect());
+        let mut data: BTreeMap<_, _> = data.collect();
+        if !self.redacted.is_empty() {
+            data.insert(REDACTED_KEY.into(), ByteString(serde_json::json!(self.redacted).to_string().into()));
+        }
+        let mut secret = owned_secret(fleet, credentials_secret_name(&self.owner), CREDENTIALS_TYPE, data);
         let explained = explained.collect::<Vec<_>>().join("\n");
         secret.metadata.annotations = Some(BTreeMap::from([(REFERENCES_ANNOTATION.into(), explained)]));
         secret
     }
+}
+
+/// Returns the texts of a revision that the Secret remembers.
+#[must_use]
+pub fn texts_to_remember(redactor: &SecretRedactor) -> Vec<String> {
+    let mut bytes = 0;
+    let fits = |text: &&str| {
+        bytes += SecretRedactor::pattern_bytes(text);
+        // The other half stays for previous secrets.
+        bytes <= MAX_REDACTED_BYTES / 2
+    };
+    redactor.patterns().take_while(fits).map(Into::into).collect()
+}
+
+/// Returns whether a value contains only certificates.
+fn is_public(value: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(value);
+    text.contains("-----BEGIN CERTIFICATE-----") && !text.contains("PRIVATE KEY")
 }
 
 fn key(kind: CredentialKind, digest: &str) -> String {

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use bytes::Bytes;
-use opamp::{capabilities::CapabilitySet, offers::OfferKind};
+use opamp::{capabilities::CapabilitySet, memory::decoded_json_bytes, offers::OfferKind};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -256,6 +256,20 @@ impl Revision {
     #[must_use]
     pub fn size(&self) -> usize {
         self.entries.iter().flat_map(|entry| &entry.files).map(|file| file.body.len()).sum()
+    }
+
+    /// Returns the total size of the files and values from Secrets in bytes.
+    #[must_use]
+    pub fn secret_bytes(&self) -> usize {
+        let files = self.entries.iter().flat_map(|entry| &entry.files).map(|file| (file.origin, file.body.len()));
+        let values = self.entries.iter().flat_map(|entry| entry.values.values()).map(|it| (it.origin, it.text.len()));
+        files.chain(values).filter(|(origin, _)| *origin == ContentOrigin::Secret).map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns an upper bound of the memory of the revision in bytes. This serializes the whole revision.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        decoded_json_bytes(&self.canonical())
     }
 }
 

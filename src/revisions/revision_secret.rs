@@ -6,9 +6,11 @@ use std::{
     io::{Read, Write},
 };
 
+use bytes::Bytes;
 use flate2::{Compression, bufread::GzDecoder, write::GzEncoder};
 use k8s_openapi::{ByteString, api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use kube::{Resource, ResourceExt};
+use opamp::memory::Reservation;
 
 use super::revision::{CanonicalError, Revision, RevisionHash};
 use crate::api::{FLEET_LABEL, agent_fleet::AgentFleet};
@@ -25,7 +27,7 @@ pub const MANAGED_BY: &str = "opamp-operator";
 /// Maximum size of all values in the Secret in bytes. The API server accepts 1,048,576; the difference is a reserve.
 pub const MAX_STORED: usize = 1_000_000;
 /// Maximum size of the canonical form in bytes. Limits the memory that a replica needs for one revision.
-pub const MAX_CANONICAL: usize = 32 << 20;
+pub const MAX_CANONICAL: usize = 8 << 20;
 
 const CONTENT_KEY: &str = "revision.json.gz";
 
@@ -61,7 +63,7 @@ pub enum RevisionError {
 #[derive(Clone, Eq, PartialEq)]
 pub struct PackedRevision {
     hash: RevisionHash,
-    compressed: Vec<u8>,
+    compressed: Bytes,
 }
 
 impl fmt::Debug for PackedRevision {
@@ -92,20 +94,25 @@ impl Revision {
         if compressed.len() > MAX_STORED {
             return Err(TooLarge::Compressed(compressed.len()));
         }
-        Ok(PackedRevision { hash: RevisionHash::of(&canonical), compressed })
+        Ok(PackedRevision { hash: RevisionHash::of(&canonical), compressed: compressed.into() })
     }
 
     /// Reads a Secret that was created by [`PackedRevision::to_secret`]. Also returns the hash of its content. The
     /// caller compares it with the fleet's status, so that a damaged or forged Secret is not mistaken for another
     /// revision. Limits the decompressed size, so that a malicious Secret cannot exhaust memory.
     pub fn from_secret(secret: &Secret) -> Result<(RevisionHash, Self), RevisionError> {
-        if secret.type_.as_deref() != Some(REVISION_TYPE) {
-            return Err(RevisionError::Type);
-        }
-        let content = secret.data.as_ref().and_then(|data| data.get(CONTENT_KEY)).ok_or(RevisionError::Compression)?;
-        let canonical = decompress(&content.0)?;
+        let canonical = canonical_form(secret)?;
         Ok((RevisionHash::of(&canonical), Self::from_canonical(&canonical)?))
     }
+}
+
+/// Returns the canonical form in a Secret, without parsing it.
+pub fn canonical_form(secret: &Secret) -> Result<Vec<u8>, RevisionError> {
+    if secret.type_.as_deref() != Some(REVISION_TYPE) {
+        return Err(RevisionError::Type);
+    }
+    let content = secret.data.as_ref().and_then(|data| data.get(CONTENT_KEY)).ok_or(RevisionError::Compression)?;
+    decompress(&content.0)
 }
 
 impl PackedRevision {
@@ -115,12 +122,24 @@ impl PackedRevision {
         self.hash
     }
 
+    /// Returns the compressed size in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.compressed.len()
+    }
+
+    /// Keeps a reservation until the last clone is dropped.
+    #[must_use]
+    pub fn paid_by(self, reservation: Reservation) -> Self {
+        Self { compressed: reservation.attach(self.compressed), ..self }
+    }
+
     /// Creates the Secret in the fleet's namespace, owned by the fleet. If the API server reports a conflict on
     /// creation, the revision is already stored.
     #[must_use]
     pub fn to_secret(&self, fleet: &AgentFleet) -> Secret {
         let name = revision_secret_name(&fleet.uid().unwrap_or_default(), &self.hash.short());
-        let data = BTreeMap::from([(CONTENT_KEY.into(), ByteString(self.compressed.clone()))]);
+        let data = BTreeMap::from([(CONTENT_KEY.into(), ByteString(self.compressed.to_vec()))]);
         Secret { immutable: Some(true), ..owned_secret(fleet, name, REVISION_TYPE, data) }
     }
 }

@@ -4,12 +4,9 @@
 //! Only values are redacted, never keys, component names or the component lists of a pipeline, so that errors stay
 //! readable.
 
-use std::{
-    borrow::Cow,
-    collections::{BTreeSet, HashMap},
-    fmt,
-};
+use std::{borrow::Cow, collections::BTreeSet, fmt, iter};
 
+use opamp::text::truncate;
 use serde_json::{Map, Value};
 
 use super::{
@@ -20,9 +17,12 @@ use super::{
 /// The text that replaces a secret.
 pub const REDACTED: &str = "[redacted]";
 /// Minimum length of a known secret that is redacted. Shorter values occur in many texts by chance.
-const MIN_SECRET_BYTES: usize = 6;
+pub(super) const MIN_SECRET_BYTES: usize = 6;
 /// Minimum length of a value that is redacted because it may be a secret.
 const MIN_GUESS_BYTES: usize = 8;
+
+/// Longer secrets are searched in pieces. This limits the work for each byte of a text.
+pub const MAX_PATTERN_BYTES: usize = 256;
 
 /// Suffixes of keys whose values are secret. Keys are compared in lower case, without punctuation and without a plural
 /// `s`.
@@ -120,7 +120,8 @@ fn replace_entries(
     }
 }
 
-fn is_secret_key(key: &str) -> bool {
+/// Returns whether a key names a secret.
+pub(crate) fn is_secret_key(key: &str) -> bool {
     let plain: String = key.chars().filter(char::is_ascii_alphanumeric).map(|it| it.to_ascii_lowercase()).collect();
     // Collectors also treat all header values as secrets. The CORS setting `allowed_headers` is a list of header names.
     let is_header_map = plain.ends_with("headers") && plain != "allowedheaders";
@@ -145,7 +146,7 @@ fn secret_url_parts(url: &str) -> Option<(&str, &str)> {
 
 /// Returns whether a text is an ordinary word, path or host name, which consists only of lower-case letters, `_`, `.`
 /// and `/`. Also accepts attributes such as `k8s.pod.name`, and hosts with a port such as `10.0.0.1:4317`.
-fn is_ordinary(text: &str) -> bool {
+pub(crate) fn is_ordinary(text: &str) -> bool {
     let text = text.strip_prefix("k8s.").unwrap_or(text);
     let is_address = text.rsplit_once(':').is_some_and(|(host, port)| {
         let is_host = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
@@ -155,10 +156,20 @@ fn is_ordinary(text: &str) -> bool {
 }
 
 /// Finds known secrets in text and replaces them.
+///
+/// Tenants choose the secrets, so an automaton is too costly: it needs dozens of times their size, and is slow to build.
 #[derive(Default, PartialEq)]
 pub struct SecretRedactor {
-    /// The secrets by their first bytes, longest first.
-    secrets: HashMap<[u8; MIN_SECRET_BYTES], Vec<String>>,
+    /// Sorted by their text.
+    patterns: Vec<Pattern>,
+}
+
+/// A secret, or a piece of a long one.
+#[derive(PartialEq)]
+struct Pattern {
+    text: Box<str>,
+    /// The index of the longest other pattern that this one begins with.
+    prefix: Option<usize>,
 }
 
 impl fmt::Debug for SecretRedactor {
@@ -172,7 +183,36 @@ impl SecretRedactor {
     /// Returns whether there are no secrets to redact.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.secrets.is_empty()
+        self.patterns.is_empty()
+    }
+
+    /// Returns the memory of the redactor in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.patterns().map(Self::pattern_bytes).sum()
+    }
+
+    /// Returns the memory of one pattern in bytes.
+    #[must_use]
+    pub fn pattern_bytes(pattern: &str) -> usize {
+        64 + pattern.len()
+    }
+
+    /// Returns the texts that the redactor searches for.
+    pub fn patterns(&self) -> impl Iterator<Item = &str> {
+        self.patterns.iter().map(|pattern| &*pattern.text)
+    }
+
+    /// Creates a redactor that searches for exactly these texts, unless they are too short.
+    #[must_use]
+    pub fn of_patterns<'a>(texts: impl Iterator<Item = &'a str>) -> Self {
+        let sorted: BTreeSet<&str> = texts.flat_map(pieces).filter(|text| text.len() >= MIN_SECRET_BYTES).collect();
+        let mut redactor = Self { patterns: Vec::with_capacity(sorted.len()) };
+        for text in sorted {
+            let prefix = redactor.longest_pattern_at_start(text.as_bytes());
+            redactor.patterns.push(Pattern { text: text.into(), prefix });
+        }
+        redactor
     }
 
     /// Creates a redactor for all values in a revision that come from Secrets: template values, and values in files.
@@ -200,32 +240,56 @@ impl SecretRedactor {
         found.into()
     }
 
-    /// Replaces all secrets in a text. Scans the text only once, regardless of the number of secrets.
+    /// Replaces all secrets in a text. Secrets that touch or overlap become one mark.
     #[must_use]
     pub fn redact<'t>(&self, text: &'t str) -> Cow<'t, str> {
-        let mut redacted = String::new();
-        let (mut kept, mut position) = (0, 0);
-        while let Some(rest) = text.get(position..).filter(|rest| !rest.is_empty() && !self.secrets.is_empty()) {
-            if let Some(found) = self.secret_at_start(rest) {
-                redacted.push_str(&text[kept..position]);
-                redacted.push_str(REDACTED);
-                position += found.len();
-                kept = position;
-            } else {
-                position += rest.chars().next().map_or(1, char::len_utf8);
-            }
-        }
-        if kept == 0 && redacted.is_empty() {
-            return Cow::Borrowed(text);
-        }
-        redacted.push_str(&text[kept..]);
-        Cow::Owned(redacted)
+        redact([self].as_slice(), text)
     }
 
-    fn secret_at_start(&self, rest: &str) -> Option<&str> {
-        let candidates = self.secrets.get(rest.as_bytes().first_chunk::<MIN_SECRET_BYTES>()?)?;
-        candidates.iter().map(String::as_str).find(|secret| rest.starts_with(secret))
+    /// Returns the index of the longest pattern that a text begins with.
+    fn longest_pattern_at_start(&self, text: &[u8]) -> Option<usize> {
+        // A pattern that the text begins with sorts before it. So does each pattern in between, which has the same start.
+        let mut index = self.patterns.partition_point(|pattern| pattern.text.as_bytes() <= text).checked_sub(1)?;
+        let common = self.patterns[index].text.bytes().zip(text).take_while(|(one, other)| one == *other).count();
+        while self.patterns[index].text.len() > common {
+            index = self.patterns[index].prefix?;
+        }
+        Some(index)
     }
+}
+
+/// Replaces the secrets of several redactors in one pass, so that one secret cannot hide a part of another.
+#[must_use]
+pub fn redact<'t>(redactors: &[&SecretRedactor], text: &'t str) -> Cow<'t, str> {
+    let mut redacted = String::new();
+    // The end of the last secret. The text before it is in `redacted`.
+    let mut end = 0;
+    for (start, _) in text.char_indices() {
+        let length = |it: &&SecretRedactor| {
+            Some(it.patterns[it.longest_pattern_at_start(&text.as_bytes()[start..])?].text.len())
+        };
+        let Some(length) = redactors.iter().filter_map(length).max() else { continue };
+        if start > end || redacted.is_empty() {
+            redacted.push_str(&text[end..start]);
+            redacted.push_str(REDACTED);
+        }
+        end = end.max(start + length);
+    }
+    if redacted.is_empty() {
+        return Cow::Borrowed(text);
+    }
+    redacted.push_str(&text[end..]);
+    Cow::Owned(redacted)
+}
+
+/// Splits a text into pieces of about the same length, at most [`MAX_PATTERN_BYTES`].
+fn pieces(mut text: &str) -> impl Iterator<Item = &str> {
+    iter::from_fn(move || {
+        let count = text.len().div_ceil(MAX_PATTERN_BYTES);
+        let piece = truncate(text, text.len().div_ceil(count.max(1)));
+        text = &text[piece.len()..];
+        (!piece.is_empty()).then_some(piece)
+    })
 }
 
 /// Possible secrets that were found in texts from Secrets.
@@ -240,14 +304,7 @@ struct SecretCandidates {
 impl From<SecretCandidates> for SecretRedactor {
     fn from(SecretCandidates { mut secrets, guesses, keys }: SecretCandidates) -> Self {
         secrets.extend(guesses.into_iter().filter(|guess| !keys.contains(guess)));
-        let mut redactor = Self::default();
-        // In reverse order, a longer text comes before its own prefixes.
-        for secret in secrets.into_iter().rev() {
-            if let Some(head) = secret.as_bytes().first_chunk() {
-                redactor.secrets.entry(*head).or_default().push(secret);
-            }
-        }
-        redactor
+        Self::of_patterns(secrets.iter().map(String::as_str))
     }
 }
 
@@ -371,7 +428,7 @@ mod tests {
             ("a word beside its name", "- {name: DB_PASSWORD, value: letmein}", "letmein", "[redacted]"),
             ("in a list of components", "processors: [{otlp: {token: letmein}}]", "letmein", "[redacted]"),
             ("a part", "Authorization: Bearer s3cr3t-t0ken", "token s3cr3t-t0ken", "token [redacted]"),
-            ("twice", "s3cr3t-t0ken", "s3cr3t-t0kens3cr3t-t0ken", "[redacted][redacted]"),
+            ("twice", "s3cr3t-t0ken", "s3cr3t-t0kens3cr3t-t0ken", "[redacted]"),
             ("the longest", "a: s3cr3t-t0ken\nb: s3cr3t-t0ken-of-all", "s3cr3t-t0ken-of-all", "[redacted]"),
             ("beside other letters", "schlüssel", "falscher schlüssel ü", "falscher [redacted] ü"),
             ("too short", "a: short12", "short12", "short12"),

@@ -1,10 +1,16 @@
 //! Parses YAML like the OpenTelemetry Collector.
 
+use std::fmt;
+
 use serde_json::Value;
 use serde_saphyr::Error as ParserError;
 
 /// Maximum size of a file to parse, in bytes. A ConfigMap or Secret has the same limit.
 pub const MAX_BYTES: usize = 1 << 20;
+
+/// The nodes and the bytes that aliases may add even to the shortest document: a block of 100 settings, used 50 times.
+const ALIAS_EVENTS: usize = 10_000;
+const ALIAS_BYTES: usize = 256 << 10;
 
 /// Whether errors may quote the text of a document.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -27,6 +33,9 @@ pub fn read(text: &str, quoting: Quoting) -> Result<Option<Value>, YamlError> {
     if text.len() > MAX_BYTES {
         return Err(YamlError(format!("it has {} bytes, the limit is {MAX_BYTES}", text.len())));
     }
+    // Aliases multiply what they refer to, so their limits follow from the size of the text.
+    let alias_events = ALIAS_EVENTS + text.len() / 2;
+    let scalar_bytes = ALIAS_BYTES + 4 * text.len();
     let options = serde_saphyr::options! {
         strict_booleans: true,
         legacy_octal_numbers: true,
@@ -34,16 +43,43 @@ pub fn read(text: &str, quoting: Quoting) -> Result<Option<Value>, YamlError> {
         null_as_string: true,
         with_snippet: false,
         non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::PassThrough,
+        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: alias_events },
         budget: serde_saphyr::budget! {
             max_nodes: 100_000,
             max_depth: 64,
             max_anchors: 1_000,
-            max_total_scalar_bytes: 8 * MAX_BYTES,
+            max_recorded_anchor_events: alias_events,
+            max_recorded_anchor_bytes: scalar_bytes,
+            max_total_scalar_bytes: scalar_bytes,
             max_buffered_comment_events: 10_000,
             enforce_alias_anchor_ratio: false,
         },
     };
     serde_saphyr::from_str_with_options(text, options).map_err(|error| describe(&error, quoting))
+}
+
+/// Serializes a document. Returns `None` as soon as the text exceeds `max_bytes`: indentation and expanded aliases can
+/// make it much longer than the text that the document came from.
+#[must_use]
+pub fn write(document: &Value, max_bytes: usize) -> Option<String> {
+    let mut output = LimitedText { text: String::new(), max_bytes };
+    serde_saphyr::to_fmt_writer(&mut output, document).ok()?;
+    Some(output.text)
+}
+
+struct LimitedText {
+    text: String,
+    max_bytes: usize,
+}
+
+impl fmt::Write for LimitedText {
+    fn write_str(&mut self, more: &str) -> fmt::Result {
+        if self.text.len() + more.len() > self.max_bytes {
+            return Err(fmt::Error);
+        }
+        self.text.push_str(more);
+        Ok(())
+    }
 }
 
 fn describe(error: &ParserError, quoting: Quoting) -> YamlError {
@@ -88,7 +124,6 @@ fn known_fault(error: &ParserError) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
 
     use proptest::prelude::*;
     use serde_json::json;
@@ -165,12 +200,16 @@ mod tests {
     }
 
     #[test]
-    fn rejects_yaml_bombs_quickly() {
+    fn rejects_yaml_bombs_within_the_bounds_on_memory_and_work() {
         let aliases = (1..30).fold("a0: &a0 [x, x]\n".to_owned(), |yaml, level| {
             format!("{yaml}a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1)
         });
         for (case, yaml) in [
             ("aliases", aliases),
+            ("a long text behind aliases", format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a,".repeat(1_000))),
+            ("a large map behind aliases", format!("a: &a [{}]\nb: [{}]", "{a},".repeat(100), "*a,".repeat(100))),
+            ("merge keys", format!("a: &a {{x: [{}]}}\nb: [{}]", "{a},".repeat(100), "{<<: *a},".repeat(100))),
+            ("nested anchors", format!("{}{}{}", "&a [".repeat(60), "a,".repeat(50_000), "]".repeat(60))),
             ("depth", "[".repeat(100_000)),
             ("maps", "{a: ".repeat(100_000)),
             ("nodes", "- a\n".repeat(200_000)),
@@ -178,13 +217,16 @@ mod tests {
             ("long key", format!("? {}", "a".repeat(500_000))),
             ("quotes", "\"".repeat(500_001)),
         ] {
-            let begun = Instant::now();
-            let result = read(&yaml, Quoting::Forbidden);
-            // This limit is generous because the machine may be busy. Without limits in the parser, each of these cases
-            // takes hours.
-            assert!(begun.elapsed() < Duration::from_secs(60), "{case}: {:?}", begun.elapsed());
+            let result = crate::fuzz::cost::YAML.check(yaml.len(), || read(&yaml, Quoting::Forbidden));
             assert!(result.is_err() || case == "long key" || case == "quotes", "{case}");
         }
+    }
+
+    #[test]
+    fn writing_stops_at_the_limit() {
+        let document = serde_json::json!({"a": "b"});
+        assert_eq!(write(&document, 5).as_deref(), Some("a: b\n"));
+        assert_eq!(write(&document, 4), None);
     }
 
     proptest! {

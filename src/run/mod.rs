@@ -4,6 +4,7 @@ mod admin;
 mod crd_check;
 mod custom_messages;
 mod listener_certificate;
+mod memory;
 mod settings;
 mod task;
 mod ui;

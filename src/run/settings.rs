@@ -7,6 +7,7 @@ use kube::{Client, Config};
 use opamp_server::{CertificateHeader, Endpoint, ListenerTls, Proxies, ProxyProtocol, raise_descriptor_limit};
 use prometheus_client::{metrics::gauge::ConstGauge, registry::Registry};
 
+use super::memory::{ReplicaMemory, container_limit};
 use crate::{
     agent_status::{object_limit::ObjectLimits, writer::WriterLimits},
     bridge,
@@ -37,6 +38,8 @@ pub struct OperatorSettings {
     pub skipped_namespaces: usize,
     /// This replica and its incarnation.
     pub holder: HolderIdentity,
+    /// The memory of this replica.
+    pub memory: ReplicaMemory,
 }
 
 impl OperatorSettings {
@@ -65,7 +68,11 @@ impl OperatorSettings {
             "the replica name {replica:?} is not valid in the name of a Lease; set another one with --replica-name"
         );
         let client = client_without_retry(&config).context("cannot create a client for the API server")?;
-        let watches = WatchClient::new(&config).context("cannot create a client for watches")?;
+        let memory_limit = arguments.limits.memory_limit.unwrap_or_else(container_limit);
+        let memory = ReplicaMemory::of(memory_limit);
+        tracing::info!(memory_limit, budget = memory.budget.limit(), "tenants and agents share half of the memory");
+        let watches =
+            WatchClient::new(&config, memory.budget.clone(), &replica).context("cannot create a client for watches")?;
         let forbidden = forbidden_namespaces(&client, &arguments.namespaces, &namespace).await;
         let scope = Scope::new(arguments.namespaces.clone(), &namespace).without(&forbidden);
         for namespace in &forbidden {
@@ -75,14 +82,15 @@ impl OperatorSettings {
             );
         }
         let holder = HolderIdentity::generate(&replica);
-        Ok(Self { arguments, client, watches, namespace, scope, skipped_namespaces: forbidden.len(), holder })
+        Ok(Self { arguments, client, watches, namespace, scope, skipped_namespaces: forbidden.len(), holder, memory })
     }
 
-    /// Registers the metrics about the access to the API server.
+    /// Registers the metrics about the access to the API server, and about memory.
     pub fn register_metrics(&self, registry: &mut Registry) {
         let skipped = ConstGauge::new(self.skipped_namespaces as u64);
         registry.register("skipped_namespaces", "Namespaces that the operator could not read at its start", skipped);
-        registry.register_collector(Box::new(self.watches.ages().clone()));
+        self.watches.register_metrics(registry);
+        registry.register_collector(Box::new(self.memory.clone()));
     }
 
     /// Returns the rules that apply to all fleets.
@@ -137,7 +145,8 @@ impl OperatorSettings {
             handshake_queue: given.handshake_queue,
             unreported: given.max_silent_connections,
             message_bytes: given.max_message_size,
-            unfinished_bytes: given.max_unfinished_size,
+            memory: self.memory.budget.clone(),
+            unauthenticated: self.memory.unauthenticated_connections,
             messages_per_second: rate(given.message_rate),
             message_burst: rate(given.message_burst),
             drains_per_second: rate(given.drain_rate),
@@ -166,6 +175,7 @@ impl OperatorSettings {
             max_pending: given.max_pending_agents,
             // One session for each connection, and as many for agents that have just disconnected.
             max_sessions: given.max_connections.saturating_mul(2),
+            memory: self.memory.budget.clone(),
             http_silence: Duration::from_secs(given.http_silence_seconds as u64),
         }
     }

@@ -67,6 +67,8 @@ fn modules_use_only_their_allowed_dependencies() {
         let mut used = BTreeSet::new();
         collect_uses(&path, &mut used);
         used.remove(&module);
+        // Only tests can use it, for the bounds on what an input costs.
+        used.remove("fuzz");
         faults.extend(
             used.iter().filter(|name| !allowed.contains(&name.as_str())).map(|name| format!("{module} uses {name}")),
         );

@@ -42,8 +42,8 @@ async fn documented_command_restarts_each_agent_of_a_fleet_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn agent_gets_a_requested_uid_and_keeps_its_approval_with_the_next() {
-    let scenario = Scenario::begin("reidentify").await;
+async fn agent_gets_a_requested_uid() {
+    let scenario = Scenario::begin("requested-uid").await;
     let operator = scenario.operator().await;
     let mut edge = fleet("edge").build();
     edge["spec"]["enrollment"]["approval"] = json!("Manual");
@@ -51,20 +51,11 @@ async fn agent_gets_a_requested_uid_and_keeps_its_approval_with_the_next() {
     scenario.fleet_counts("edge", &[("matched", 0)], SOON).await;
     let agent = agents(1, "edge").flag("-request-uid").with("-heartbeat", "1s");
     let swarm = agent.start(&format!("ws://{}/v1/opamp", operator.listen));
-    let only_object_after = async |previous: &str| {
-        wait_for("the only Agent has the agent's new instance UID", SOON, async || {
-            let names: Vec<_> = scenario.list(Kind::Agent).await.iter().map(name).collect();
-            let uid = swarm.identity(0).await.new_uid;
-            if uid != previous && names == [uid.as_str()] { Ok(uid) } else { Err(format!("{uid}: {names:?}")) }
-        })
-        .await
-    };
-    let first = only_object_after("").await;
-    scenario.condition((Kind::Agent, &first), ("Accepted", "False", "PendingApproval"), SOON).await;
-
-    let spec = json!({"access": "Approved", "reidentify": {"requestedAt": Timestamp::now().to_string()}});
-    scenario.patch(Kind::Agent, &first, json!({"spec": spec})).await;
-    let second = only_object_after(&first).await;
-    scenario.condition((Kind::Agent, &second), ("Ready", "True", "AsDesired"), SOON).await;
-    assert_eq!(scenario.get(Kind::Agent, &second).await.unwrap()["status"]["approvedAs"], first);
+    let uid = wait_for("the only Agent has the agent's new instance UID", SOON, async || {
+        let names: Vec<_> = scenario.list(Kind::Agent).await.iter().map(name).collect();
+        let uid = swarm.identity(0).await.new_uid;
+        if names == [uid.as_str()] { Ok(uid) } else { Err(format!("{uid}: {names:?}")) }
+    })
+    .await;
+    scenario.condition((Kind::Agent, &uid), ("Accepted", "False", "PendingApproval"), SOON).await;
 }

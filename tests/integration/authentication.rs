@@ -31,10 +31,13 @@ async fn authenticator(config: &Config, fleets: Vec<Arc<FleetEntry>>, stop: &Can
     let fleet_cache = FleetCache::fixed(fleets, Policy::default());
     let certificates = CertificateCache::new(&Scope::All);
     let trust = TrustStore::new();
-    let load_trust = trust.clone().run(WatchClient::new(config).unwrap(), "default".into());
+    let load_trust = trust
+        .clone()
+        .run(WatchClient::new(config, opamp::memory::MemoryBudget::unlimited(), "test").unwrap(), "default".into());
     tokio::spawn(stop.clone().run_until_cancelled_owned(load_trust));
     let authenticator = Authenticator::new(client, publisher, fleet_cache, trust, certificates);
-    let run = Arc::clone(&authenticator).run(WatchClient::new(config).unwrap(), Scope::All);
+    let run = Arc::clone(&authenticator)
+        .run(WatchClient::new(config, opamp::memory::MemoryBudget::unlimited(), "test").unwrap(), Scope::All);
     tokio::spawn(stop.clone().run_until_cancelled_owned(run));
     authenticator.synced().wait_for(|synced| *synced).await.unwrap();
     authenticator

@@ -407,7 +407,7 @@
     change: {spec: {reoffer: {requestedAt: now}}}
     schema: "spec.reoffer.requestedAt"
   - case: commands
-    change: {spec: {restart: {requestedAt: "2026-11-29T12:00:00Z", spreadOver: 1h30m}, reidentify: {requestedAt: "2026-11-29T12:00:00Z"}}}
+    change: {spec: {restart: {requestedAt: "2026-11-29T12:00:00Z", spreadOver: 1h30m}}}
   - case: a restart spread over days
     change: {spec: {restart: {requestedAt: "2026-11-29T12:00:00Z", spreadOver: 2d}}}
     rule: "spreadOver: must be hours, minutes and seconds such as 10m or 1h30m"

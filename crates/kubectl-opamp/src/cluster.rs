@@ -208,6 +208,7 @@ pub(crate) async fn list<K: Clone + Debug + DeserializeOwned>(api: &Api<K>, fiel
 /// Yields all objects that match a field selector, after each change. Continues after errors.
 pub(crate) fn watch<K: NamespacedKind>(api: Api<K>, fields: &str) -> BoxStream<'static, watcher::Result<Vec<K>>> {
     let (store, writer) = reflector::store();
+    #[expect(clippy::disallowed_methods, reason = "an error reaches only the user who runs the command")]
     let events = watcher(api, watcher::Config::default().fields(fields)).default_backoff().reflect(writer);
     let changes =
         events.filter(|event| ready(!matches!(event, Ok(watcher::Event::Init | watcher::Event::InitApply(_)))));

@@ -14,6 +14,7 @@ use super::{
     stream::{Stream, linger},
     tls::{FailedTlsHandshake, ListenerTls, TlsConnection, perform_handshake},
 };
+use crate::http::Router;
 
 /// Serves a connection until it ends, is evicted, or becomes a WebSocket, which gets a separate task.
 pub async fn serve<S: Stream>(stream: S, remote: SocketAddr, slot: Slot, shared: Arc<ListenerState>) {
@@ -29,11 +30,12 @@ pub async fn serve<S: Stream>(stream: S, remote: SocketAddr, slot: Slot, shared:
 }
 
 async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, shared: Arc<ListenerState>) {
+    let unauthenticated = shared.limiter.unauthenticated(&slot);
     let Some(address) = read_client_address(&mut stream, remote, &shared).await else { return };
     let certificate_header = shared.proxies.certificate_header_from(remote.ip());
     let Some(tls) = &shared.tls else {
         let peer = Peer { address, protection: Protection::Plain, certificates: None };
-        return http::serve(stream, peer, certificate_header, slot, shared).await;
+        return http::serve(stream, Router::new(shared, peer, certificate_header, slot, unauthenticated)).await;
     };
     // Boxed, because the task would otherwise keep the memory of the handshake, even without TLS.
     let Some(stream) = Box::pin(accept_tls(stream, address, tls, &shared)).await else { return };
@@ -43,7 +45,7 @@ async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, 
         CertificateHeader::Trusted => None,
     };
     let peer = Peer { address, protection: Protection::Tls, certificates };
-    http::serve(stream, peer, certificate_header, slot, shared).await;
+    http::serve(stream, Router::new(shared, peer, certificate_header, slot, unauthenticated)).await;
 }
 
 /// Returns the client's address, or `None` if a required PROXY header is missing or invalid.

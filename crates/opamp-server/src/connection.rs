@@ -52,6 +52,8 @@ pub struct Connection {
     /// The transport.
     pub transport: ConnectionTransport,
     client: Arc<dyn AuthenticatedClient>,
+    /// The key under which the client counts towards limits that clients share.
+    pub share: ShareKey,
     /// The client's address, or that of a proxy or a NAT gateway.
     pub remote: SocketAddr,
     /// How the connection to the listener is protected.
@@ -74,7 +76,8 @@ impl Connection {
         protection: Protection,
     ) -> Self {
         let (task, wake, ping, close) = Default::default();
-        Self { id, transport, client, remote, protection, task, wake, ping, close }
+        let share = client.share_key(remote.ip());
+        Self { id, transport, client, share, remote, protection, task, wake, ping, close }
     }
 
     /// Returns the client that [`super::Agents::authenticate`] returned. `None` if it has another type.
@@ -108,7 +111,12 @@ impl Connection {
 
     /// Returns whether a call to [`Self::wake`], [`Self::ping`] or [`Self::close`] is pending.
     pub(super) fn is_signalled(&self) -> bool {
-        self.wake.load(Ordering::Acquire) || self.ping.load(Ordering::Acquire) || self.close_reason().is_some()
+        self.is_woken() || self.ping.load(Ordering::Acquire) || self.close_reason().is_some()
+    }
+
+    /// Returns whether a call to [`Self::wake`] is pending.
+    pub(super) fn is_woken(&self) -> bool {
+        self.wake.load(Ordering::Acquire)
     }
 
     /// Returns whether [`Self::wake`] was called since the last check. The server uses this method, and so do tests
@@ -149,6 +157,8 @@ pub enum CloseReason {
     ProtocolError,
     /// A message exceeds the size limit (AMB-22).
     TooLarge,
+    /// The client has used up its share of the memory.
+    OverBudget,
     /// Too many messages violate the protocol (AMB-19).
     MalformedMessages,
 }
@@ -168,6 +178,7 @@ impl CloseReason {
             Self::WriteTimeout => (1011, "write_timeout", "the client did not read in time"),
             Self::ProtocolError => (1002, "protocol_error", "the frames violate RFC 6455"),
             Self::TooLarge => (1009, "too_large", "the message exceeds the size limit"),
+            Self::OverBudget => (1013, "over_budget", "this client has used up its share of the server's memory"),
             Self::MalformedMessages => (1008, "violations", "too many malformed messages"),
         }
     }

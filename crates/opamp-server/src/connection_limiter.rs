@@ -25,6 +25,8 @@ pub const EXTRA_CONNECTIONS: usize = 256;
 #[derive(Debug)]
 pub struct ConnectionLimiter {
     evictable: Arc<Mutex<EvictableConnections>>,
+    unauthenticated: Arc<Mutex<EvictableConnections>>,
+    max_unauthenticated: usize,
     websockets: Arc<Mutex<FairShares>>,
     unreported: Arc<Mutex<FairShares>>,
     /// The places of the handshakes that wait for their turn.
@@ -51,6 +53,19 @@ pub struct Slot {
     evictable: Arc<Mutex<EvictableConnections>>,
     number: Mutex<u64>,
     eviction: Arc<Notify>,
+}
+
+/// The place of a connection whose request is not authenticated yet. Dropping it releases the place.
+#[derive(Debug)]
+pub struct Unauthenticated {
+    connections: Arc<Mutex<EvictableConnections>>,
+    number: u64,
+}
+
+impl Drop for Unauthenticated {
+    fn drop(&mut self) {
+        self.connections.lock().by_number.remove(&self.number);
+    }
 }
 
 /// One unit of a limit that clients share. Dropping it releases the unit.
@@ -80,6 +95,8 @@ impl ConnectionLimiter {
         let places = limits.handshake_queue.min(usize::try_from(served_in_time).unwrap_or(usize::MAX));
         Self {
             evictable: Arc::default(),
+            unauthenticated: Arc::default(),
+            max_unauthenticated: limits.unauthenticated,
             websockets: Arc::new(Mutex::new(FairShares::new(limits.connections))),
             unreported: Arc::new(Mutex::new(FairShares::new(limits.unreported))),
             handshake_places: Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS)),
@@ -100,6 +117,18 @@ impl ConnectionLimiter {
         let eviction = Arc::new(Notify::new());
         let number = Mutex::new(evictable.push(Arc::clone(&eviction)));
         Slot { evictable: Arc::clone(&self.evictable), number, eviction }
+    }
+
+    /// Counts a connection until its client is known. If there are too many, the server evicts the oldest.
+    pub fn unauthenticated(&self, slot: &Slot) -> Unauthenticated {
+        let mut connections = self.unauthenticated.lock();
+        if connections.by_number.len() >= self.max_unauthenticated
+            && let Some((_, oldest)) = connections.by_number.pop_first()
+        {
+            oldest.notify_one();
+        }
+        let number = connections.push(Arc::clone(&slot.eviction));
+        Unauthenticated { connections: Arc::clone(&self.unauthenticated), number }
     }
 
     /// Exchanges a slot for the permit of a WebSocket, which is never evicted. Returns `None` if too many WebSockets

@@ -2,20 +2,20 @@
 
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "a fuzz target reports a bug with a panic")]
 
-use std::{
-    io::{Cursor, Read as _},
-    sync::Arc,
-};
+use std::io::{Cursor, Read as _};
 
 use bytes::Bytes;
 use flate2::read::MultiGzDecoder;
 use futures::executor::block_on;
 use http::{HeaderName, HeaderValue, Request};
-use tokio::sync::Semaphore;
+use opamp::{
+    memory::{MemoryAccount, MemoryBudget},
+    shares::ShareKey,
+};
 
 use crate::{
     http::compression,
-    message_memory::{MessageBuffer, MessageMemory},
+    message_buffer::MessageBuffer,
     proxies::{CertificateHeader, read_address, take_certificates},
     websocket::{
         decoder::{Decoder, Event, WebSocketDecodeError, read_short_message},
@@ -26,8 +26,8 @@ use crate::{
 /// The size limit of a message. It is small, so that short inputs reach it.
 const LIMIT: usize = 300;
 
-fn memory() -> Arc<MessageMemory> {
-    Arc::new(MessageMemory::new(1 << 20))
+fn memory() -> MemoryAccount {
+    MemoryBudget::new(2 << 20).account(ShareKey::default())
 }
 
 /// Decodes WebSocket frames. The result must not depend on how the network splits the bytes, or on the fast path.
@@ -59,9 +59,7 @@ fn decode_frames(input: &[u8], chunk_size: usize) -> Vec<Result<Event, WebSocket
 
 /// Decompresses a body. The result must be that of flate2's reader, unless it exceeds the limit.
 pub fn gzip(input: &[u8]) {
-    let mut body = MessageBuffer::new(&memory(), input.len());
-    let Ok(()) = body.append(input) else { return };
-    let inflated = block_on(compression::inflate(body, MessageBuffer::new(&memory(), LIMIT), &Semaphore::new(1)));
+    let inflated = block_on(compression::inflate(input, MessageBuffer::new(&memory(), LIMIT), async {}));
     let mut expected = Vec::new();
     let length = MultiGzDecoder::new(input).take(LIMIT as u64 + 1).read_to_end(&mut expected);
     assert_eq!(inflated.ok().as_deref(), length.is_ok_and(|length| length <= LIMIT).then_some(&*expected));
@@ -98,6 +96,9 @@ pub fn proxy_protocol(input: &[u8]) {
 #[cfg(test)]
 #[path = "../../../fuzz/corpus_runner.rs"]
 mod corpus_runner;
+#[cfg(test)]
+#[path = "../../../fuzz/cost.rs"]
+pub(crate) mod cost;
 
 #[cfg(test)]
 mod tests {

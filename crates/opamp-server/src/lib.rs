@@ -11,7 +11,8 @@
 //! | `accept`, `proxies`, `tls` | identify the peer: PROXY header, TLS handshake, client certificate |
 //! | `http` | requests, responses and WebSocket handshakes |
 //! | `websocket` | frames and the lifecycle of a WebSocket |
-//! | `connection_limiter`, `limits`, `message_memory`, `drain` | limit connections, rates, durations and memory |
+//! | `connection_limiter`, `limits`, `message_buffer`, `drain` | limit connections, rates, durations and memory |
+//! | [`work`] | shares the CPU between clients |
 //!
 //! One task serves each connection, without channels. Other tasks signal it through its [`Connection`].
 
@@ -29,13 +30,14 @@ mod http;
 mod limits;
 mod listener;
 mod listener_state;
-mod message_memory;
+mod message_buffer;
 mod metrics;
 mod peer;
 mod proxies;
 mod stream;
 mod tls;
 mod websocket;
+pub mod work;
 
 pub use agents::{Agents, ConnectionAction, ConnectionRefusal, Exchange};
 pub use clock::now;

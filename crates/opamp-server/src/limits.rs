@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-/// The limits of a listener. The defaults suit one replica with 10,000 agents, about 512 MiB of memory and peers that
+use opamp::memory::MemoryBudget;
+
+/// The limits of a listener. The defaults suit one replica with 10,000 agents, 1 GiB of memory and peers that
 /// may be hostile.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug)]
 pub struct Limits {
     /// Open WebSockets. Default 15,000: the 10,000 agents of one replica, and half as many that reconnect from a failed
     /// replica. Further handshakes get 503. Other connections share the remaining slots and 256 more. If all are in
@@ -42,14 +44,13 @@ pub struct Limits {
     /// round: if the server closes the connection while the next poll is on its way, the agent logs an error.
     pub keep_alive: Duration,
     /// Bytes of one message, both before and after decompression. Default 4 MiB: a hundred times a typical full report.
-    /// In the worst case, every two bytes encode one element of a repeated field. Decoding then needs about 120 MB. The
-    /// main branch of the specification mentions 64 MiB (AMB-22).
+    /// The main branch of the specification mentions 64 MiB (AMB-22).
     pub message_bytes: usize,
-    /// Total bytes of all messages over 16 KiB: incoming messages, decompressed messages, and compressed responses that
-    /// are being sent. Default 128 MiB: 32 messages of the maximum size, or the first reports of [`Self::unreported`]
-    /// agents with 64 KiB each. When the memory is full, the server drops the oldest unfinished message. The limit is
-    /// always at least two messages of the maximum size.
-    pub unfinished_bytes: usize,
+    /// The budget from which authenticated clients pay for their connections and messages. Default 512 MiB.
+    pub memory: MemoryBudget,
+    /// Connections that have begun a request and are not authenticated yet. No client pays for them, and each can take
+    /// [`Self::UNAUTHENTICATED_BYTES`]. Default 3,000. Above that, the server closes the oldest.
+    pub unauthenticated: usize,
     /// Messages per second from one connection, including rejected requests. Default 500, which costs about one percent
     /// of a core. Further messages wait in the peer's socket. Each 4 KiB of a message counts as one more message.
     pub messages_per_second: u32,
@@ -76,6 +77,18 @@ pub struct Limits {
     pub retry_jitter: Duration,
 }
 
+impl Limits {
+    /// The most that a connection needs before it is authenticated: the state of TLS, an incomplete record, and the
+    /// buffers for the head of a request.
+    pub const UNAUTHENTICATED_BYTES: usize = 56 << 10;
+}
+
+/// What a client pays for an idle connection: its task, the state of TLS, and a short message.
+pub const IDLE_CONNECTION_BYTES: usize = 8 << 10;
+
+/// What a client pays for a connection during a request, besides the body: the buffers of hyper and TLS.
+pub const REQUEST_BYTES: usize = 40 << 10;
+
 impl Default for Limits {
     fn default() -> Self {
         Self {
@@ -91,7 +104,8 @@ impl Default for Limits {
             body_timeout: Duration::from_secs(60),
             keep_alive: Duration::from_secs(660),
             message_bytes: 4 << 20,
-            unfinished_bytes: 128 << 20,
+            memory: MemoryBudget::new(512 << 20),
+            unauthenticated: 3_000,
             messages_per_second: 500,
             message_burst: 2_000,
             ping_after: Duration::from_secs(30),

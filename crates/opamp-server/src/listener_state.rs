@@ -9,9 +9,9 @@ use std::{
 };
 
 use http::request::Parts;
-use opamp::{session::ConnectionId, time::Rate};
+use opamp::{memory::MemoryAccount, session::ConnectionId, shares::ShareKey, time::Rate};
 use rand::RngExt;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
 use super::{
@@ -21,16 +21,19 @@ use super::{
     drain::Drain,
     endpoint::Endpoint,
     limits::Limits,
-    message_memory::{MessageBuffer, MessageMemory},
     metrics::{ListenerMetrics, Traffic},
     peer::Peer,
     proxies::Proxies,
     tls::ListenerTls,
 };
+use crate::work::{Concurrency, FairQueue};
 
-/// Maximum number of large bodies that are compressed or decompressed at the same time: the tables of one encoder need
-/// 270 kB.
-const MAX_COMPRESSIONS: usize = 8;
+/// How many bodies are compressed or decompressed at the same time. The tables of one encoder need 270 kB.
+const COMPRESSION_CONCURRENCY: Concurrency = Concurrency { client: 1, namespace: 2, total: 8 };
+
+/// How many messages are processed at the same time. A turn needs memory that no client pays for: up to 20 MiB for a
+/// decoded message, and as much for a parsed configuration.
+const MESSAGE_CONCURRENCY: Concurrency = Concurrency { client: 1, namespace: 2, total: 4 };
 
 /// The configuration and the shared state of one listener.
 pub struct ListenerState {
@@ -45,10 +48,10 @@ pub struct ListenerState {
     pub metrics: ListenerMetrics,
     pub limiter: ConnectionLimiter,
     pub drain: Drain,
-    /// The memory for large messages.
-    pub message_memory: Arc<MessageMemory>,
-    /// Limits how many large bodies are compressed or decompressed at the same time.
-    pub compression_permits: Semaphore,
+    /// The turns in which clients have their messages processed.
+    pub turns: FairQueue,
+    /// The turns in which clients have their bodies compressed or decompressed.
+    pub compressions: FairQueue,
     pub websocket_traffic: Traffic,
     pub http_traffic: Traffic,
     pub tasks: TaskTracker,
@@ -66,11 +69,8 @@ impl ListenerState {
             agents,
             limiter: ConnectionLimiter::new(&limits),
             drain: Drain::new(limits.drains_per_second),
-            // Must have space for the largest message together with its compressed form.
-            message_memory: Arc::new(MessageMemory::new(
-                limits.unfinished_bytes.max(limits.message_bytes.saturating_mul(2)),
-            )),
-            compression_permits: Semaphore::new(MAX_COMPRESSIONS),
+            turns: FairQueue::new(MESSAGE_CONCURRENCY),
+            compressions: FairQueue::new(COMPRESSION_CONCURRENCY),
             websocket_traffic: metrics.traffic(ConnectionTransport::WebSocket),
             http_traffic: metrics.traffic(ConnectionTransport::Http),
             metrics,
@@ -102,9 +102,9 @@ impl ListenerState {
             .unwrap_or(Err(ConnectionRefusal::Unavailable { message: "authentication timed out" }))
     }
 
-    /// Creates an empty message that takes its memory from [`Self::message_memory`].
-    pub fn new_message(&self) -> MessageBuffer {
-        MessageBuffer::new(&self.message_memory, self.limits.message_bytes)
+    /// Returns the account that pays for the memory of a client.
+    pub fn account(&self, client: ShareKey) -> MemoryAccount {
+        self.limits.memory.account(client)
     }
 
     /// Returns the value of `Retry-After` in whole seconds, with random jitter (THR-05).

@@ -9,8 +9,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use opamp::memory::MemoryAccount;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf},
+    net::TcpStream,
     time::timeout,
 };
 
@@ -18,9 +20,16 @@ use tokio::{
 const READ_BYTES: usize = 2 << 10;
 
 /// A TCP connection, or a stream on top of one.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
+    /// Makes a client pay for the bytes that the stream holds while it waits for the peer. The stream fails if the
+    /// client cannot pay. A stream without buffers does nothing.
+    fn charge_to(&mut self, _account: &MemoryAccount) {}
+}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for S {}
+impl Stream for TcpStream {}
+
+#[cfg(test)]
+impl Stream for tokio::io::DuplexStream {}
 
 /// Waits for the next bytes. Returns no bytes if the peer has closed the connection. A silent connection needs no
 /// buffer.

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{InstanceUid, messages::AgentToServer, text::truncate, violation::Violation};
+use crate::cost;
 
 /// Maximum length of a decoder error in bytes. The error names every message on the path to the fault and can get long.
 const DETAIL_LIMIT: usize = 256;
@@ -75,6 +76,7 @@ pub fn decode(payload: Bytes) -> Result<Inbound, Violation> {
     if payload.is_empty() {
         return Err(Violation::EmptyMessage);
     }
+    cost::check(&payload)?;
     let digest = PayloadDigest::of(&payload);
     let message = AgentToServer::decode(payload)
         .map_err(|error| Violation::Undecodable { detail: truncate(&error.to_string(), DETAIL_LIMIT).into() })?;

@@ -2,9 +2,7 @@
 
 use std::fmt;
 
-use jiff::Timestamp;
-use sha2::{Digest as _, Sha256};
-use uuid::{Builder, Uuid};
+use uuid::Uuid;
 
 /// The 16-byte identifier of an agent (A2S-02). Its text form is a canonical UUID, which is also the name of the
 /// `Agent` object.
@@ -28,16 +26,6 @@ impl InstanceUid {
     #[must_use]
     pub fn generate() -> Self {
         Self(Uuid::now_v7().into_bytes())
-    }
-
-    /// Derives a version 7 UUID from a time and a unique seed. The same arguments produce the same result.
-    #[must_use]
-    pub fn derive(time: Timestamp, seed: &str) -> Self {
-        let digest = Sha256::digest(format!("{seed} {time}"));
-        let random = std::array::from_fn(|index| digest[index]);
-        Self(
-            Builder::from_unix_timestamp_millis(time.as_millisecond().unsigned_abs(), &random).into_uuid().into_bytes(),
-        )
     }
 
     /// Returns the bytes, as sent on the wire.

@@ -5,12 +5,14 @@
 
 pub mod capabilities;
 mod channel;
+mod cost;
 pub mod frame;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod heartbeat;
 pub mod inbound;
 pub mod instance_uid;
+pub mod memory;
 pub mod offers;
 pub mod reports;
 pub mod session;

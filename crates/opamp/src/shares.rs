@@ -29,10 +29,12 @@ impl ShareUsage {
 }
 
 /// Identifies a client and its namespace. It contains digests to save memory, because every slot needs two of them.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct ShareKey {
-    client: u64,
-    namespace: u64,
+    /// The digest of the client.
+    pub client: u64,
+    /// The digest of its namespace.
+    pub namespace: u64,
 }
 
 impl ShareKey {
@@ -41,7 +43,7 @@ impl ShareKey {
     pub fn of(client: &str, namespace: Option<&str>) -> Self {
         // Use a random seed, because clients can choose their addresses.
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        Self { client: HASHER.hash_one(client), namespace: HASHER.hash_one(("namespace", namespace)) }
+        Self { client: HASHER.hash_one((client, namespace)), namespace: HASHER.hash_one(("namespace", namespace)) }
     }
 }
 

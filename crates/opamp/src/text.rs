@@ -24,7 +24,7 @@ pub fn shorten(text: &str, limit: usize) -> String {
     let kept = limit.saturating_sub(MARK.len());
     let beginning = truncate(text, kept / 2);
     let end = (text.len() - kept.div_ceil(2)..=text.len()).find(|start| text.is_char_boundary(*start));
-    format!("{beginning}{MARK}{}", &text[end.unwrap_or(text.len())..])
+    [beginning, MARK, &text[end.unwrap_or(text.len())..]].concat()
 }
 
 #[cfg(test)]

@@ -21,6 +21,12 @@ pub enum Violation {
         /// The decoder's error message, truncated. It names fields of the schema.
         detail: String,
     },
+    /// The lists and maps of the message would need too much memory (AMB-22).
+    #[error("the message has too many elements in lists and maps: they need more than {limit} bytes when decoded")]
+    TooManyElements {
+        /// Maximum memory in bytes.
+        limit: usize,
+    },
     /// The payload is empty. That is valid protobuf, but the server cannot tell which agent sent it.
     #[error("instance_uid missing")]
     EmptyMessage,
@@ -52,6 +58,7 @@ impl Violation {
             Self::HeaderMissing => "WS-04",
             Self::NotBinary => "WS-01",
             Self::Undecodable { .. } => "ERR-01",
+            Self::TooManyElements { .. } => "AMB-22",
             Self::EmptyMessage => "AMB-17",
             Self::UidLength { .. } => "A2S-02",
             Self::CertificateRequestMissing => "CSR-02",
@@ -95,6 +102,7 @@ mod tests {
             (Violation::HeaderMissing, "WS-04", "header missing"),
             (Violation::HeaderNotZero, "WS-03", "header is not 0"),
             (Violation::NotBinary, "WS-01", "binary"),
+            (Violation::TooManyElements { limit: 1234 }, "AMB-22", "1234"),
             (Violation::Undecodable { detail: "AgentToServer.flags".into() }, "ERR-01", "AgentToServer.flags"),
             (Violation::EmptyMessage, "AMB-17", "instance_uid missing"),
             (Violation::UidLength { length: 15 }, "A2S-02", "has 15 bytes"),

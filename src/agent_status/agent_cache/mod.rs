@@ -8,7 +8,11 @@ use std::{collections::HashMap, sync::Arc};
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use kube::{Resource, runtime::watcher::Event};
-use opamp::InstanceUid;
+use opamp::{
+    InstanceUid,
+    memory::{MemoryBudget, Reservation},
+    shares::ShareKey,
+};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{broadcast, watch};
 
@@ -16,7 +20,10 @@ use super::{
     agent_summary::{AgentSummary, Interner, ObservedAgent, instance_uid_from_name, summarise},
     deleted_revoked_agents::DeletedRevokedAgents,
 };
-use crate::kubernetes::{ObjectCache, ObjectCacheKey, Scope, WatchClient, WatchNamespace, watch_config};
+use crate::{
+    api::identity::Identity,
+    kubernetes::{Kept, ObjectCache, ObjectCacheKey, Scope, WatchClient, WatchNamespace, map_event, watch_config},
+};
 
 /// The number of changes that the channel keeps for slow receivers. A receiver that falls further behind gets a
 /// `Lagged` error and must read all agents again.
@@ -75,9 +82,13 @@ impl AgentCache {
 
     /// Watches the Agents until the future is dropped. `scope` must be the one that was passed to [`Self::new`].
     pub async fn run(self, watches: WatchClient, scope: Scope) {
-        let mut events = watches.watch_scope::<ObservedAgent>(&scope, &watch_config());
+        self.shared.state.write().budget = watches.budget().clone();
+        let mut events = watches.watch_guarded::<ObservedAgent>(&scope, &watch_config(), Kept::Summary);
         while let Some((part, event)) = events.next().await {
-            self.apply_event(&part, event);
+            self.apply_event(
+                &part,
+                map_event(event, |agent| agent.0.unwrap_or_else(|it| ObservedAgent::unreadable(it.metadata))),
+            );
         }
     }
 
@@ -178,12 +189,22 @@ struct CachedAgents {
     counts: HashMap<Arc<str>, AgentObjectCounts>,
     clients: HashMap<Arc<str>, AgentObjectCounts>,
     interner: Interner,
+    budget: MemoryBudget,
+    /// What each client pays for the objects of its agents.
+    reservations: HashMap<ShareKey, Reservation>,
 }
 
 impl CachedAgents {
     fn new(scope: &Scope) -> Self {
         let agents = ObjectCache::new(scope.parts());
-        Self { agents, counts: HashMap::new(), clients: HashMap::new(), interner: Interner::default() }
+        Self {
+            agents,
+            counts: HashMap::new(),
+            clients: HashMap::new(),
+            interner: Interner::default(),
+            budget: MemoryBudget::unlimited(),
+            reservations: HashMap::new(),
+        }
     }
 
     fn objects_of(&self, uid: InstanceUid) -> Vec<Arc<AgentSummary>> {
@@ -204,6 +225,7 @@ impl CachedAgents {
 
     /// Adds an object to the counts of its namespace and of its client, or subtracts it.
     fn count(&mut self, agent: &AgentSummary, change: isize) {
+        self.charge(agent, change);
         let of_client = agent.client_key.as_ref().map(|client| (&mut self.clients, client));
         for (counts, key) in of_client.into_iter().chain([(&mut self.counts, &agent.namespace)]) {
             let count = counts.entry(Arc::clone(key)).or_default();
@@ -217,6 +239,19 @@ impl CachedAgents {
             if count.agents == 0 {
                 counts.remove(key);
             }
+        }
+    }
+
+    /// Makes the agent's client pay for an object, or returns the memory. The cache cannot refuse an object, because it
+    /// may contain a denial. A client whose objects use up its share gets no new sessions, and so no new objects.
+    fn charge(&mut self, agent: &AgentSummary, change: isize) {
+        let identity = agent.identity.as_deref().and_then(Identity::parse);
+        let namespace = identity.as_ref().map_or(Some(&*agent.namespace), Identity::namespace);
+        let key = ShareKey::of(agent.client_key.as_deref().unwrap_or("agents"), namespace);
+        let reservation = self.reservations.entry(key).or_insert_with(|| self.budget.account(key).empty());
+        reservation.record(reservation.bytes().saturating_add_signed(change * agent.memory_bytes().cast_signed()));
+        if reservation.bytes() == 0 {
+            self.reservations.remove(&key);
         }
     }
 }

@@ -31,6 +31,12 @@ impl InternedAttributes {
         self.pairs.iter().find(|[other, _]| **other == *key).map(|[_, value]| &**value)
     }
 
+    /// Returns the memory of the attributes if no other agent shares them, in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        const BYTES_PER_TEXT: usize = 64;
+        self.pairs.iter().flatten().map(|text| BYTES_PER_TEXT + text.len()).sum()
+    }
+
     /// Returns the form that templates need.
     #[must_use]
     pub fn to_attributes(&self) -> Attributes {

@@ -258,6 +258,14 @@ impl AgentSummary {
         self.connection.as_ref()?.pod.as_deref()
     }
 
+    /// Returns an upper bound of the memory that the summary and its entry in the cache need, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        const FIXED_BYTES: usize = 1_500;
+        let failure = self.failed.as_ref().map_or(0, |failed| failed.error.len());
+        FIXED_BYTES + failure + self.attributes.memory_bytes()
+    }
+
     /// Returns the epoch of the last claim, or 0 before the first.
     #[must_use]
     pub fn epoch(&self) -> i64 {
@@ -265,15 +273,23 @@ impl AgentSummary {
     }
 }
 
-/// The object as the watch reads it. One unreadable object would stop the watch, so every enum must accept the values
-/// of a newer version: `spec.access` here, and those of the status with `#[serde(other)]`.
+/// The object as the watch reads it. An agent whose object is unreadable has no access, so every enum must accept the
+/// values of a newer version: `spec.access` here, and those of the status with `#[serde(other)]`.
 #[derive(Clone, Debug, Deserialize, Resource, Serialize)]
 #[resource(inherit = "Agent")]
-pub(super) struct ObservedAgent {
+pub(crate) struct ObservedAgent {
     pub(super) metadata: ObjectMeta,
     spec: ObservedSpec,
     #[serde(default)]
     status: AgentStatus,
+}
+
+impl ObservedAgent {
+    /// Returns what stands in for an unreadable object. It may contain a denial, so it counts as one.
+    pub(super) fn unreadable(metadata: ObjectMeta) -> Self {
+        let spec = ObservedSpec { access: "Unreadable".into(), ..ObservedSpec::default() };
+        Self { metadata, spec, status: AgentStatus::default() }
+    }
 }
 
 fn failed_offer(FailedConfigStatus { hash, error, at }: FailedConfigStatus) -> Option<Box<FailedOffer>> {
@@ -337,7 +353,7 @@ pub(super) fn summarise(
     interner: &mut Interner,
 ) -> Option<AgentSummary> {
     let (uid, progress) = (instance_uid_from_name(&metadata)?, OfferProgress::of(&status));
-    let (access, capabilities) = (spec.access(&status), CapabilitySet::from_names(&status.capabilities));
+    let (access, capabilities) = (spec.access(), CapabilitySet::from_names(&status.capabilities));
     let (connection, remote_config) = (status.connection.as_ref(), status.remote_config.clone().unwrap_or_default());
     let mut condition = |kind| summarise_condition(&status.conditions, kind, interner);
     Some(AgentSummary {

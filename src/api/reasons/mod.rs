@@ -136,6 +136,9 @@ readiness_reasons! {
         /// The fleet lists the method Anonymous, but the operator does not
         /// permit it in this namespace. The fleet's other methods still work.
         AnonymousNotAllowed is Stalled => "Remove Anonymous from `spec.enrollment.methods`, or add the namespace to the operator's `--anonymous-namespaces`.",
+        /// The revisions of the namespace need more than its share of the
+        /// operator's memory. Members keep their configuration.
+        OverBudget is Reconciling => "Delete fleets or shorten their files, or raise the memory limit of the operator.",
         /// A Secret in `spec.enrollment.clientCAs` does not exist, contains no
         /// CA certificate under `ca.crt`, or contains a CA that another
         /// namespace named first. Agents can still join with other credentials.
@@ -393,7 +396,7 @@ agent_reasons! {
         /// The certificate expired before it was renewed. The agent must enroll
         /// again, with a credential that its fleet accepts.
         CertificateExpired is CertificateIssued False => "Check that the agent is running and renews its certificate. Give it an enrollment token if it has none.",
-        /// The operator has granted `spec.restart` and `spec.reidentify`. An
+        /// The operator has granted `spec.restart`. An
         /// agent that polls gets the command with its next request.
         CommandGranted is CommandSent True => "",
         /// The command is due at the time in the message.

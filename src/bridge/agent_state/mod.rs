@@ -10,6 +10,7 @@ use std::{
 use jiff::Timestamp;
 use opamp::{
     InstanceUid,
+    memory::Reservation,
     offers::{CertificateRequests, FailedOffer, Offer, OfferKind},
     session::{Channel, Presence, RestoredState, Session},
     shares::ShareKey,
@@ -39,6 +40,10 @@ use crate::{
     kubernetes::leases::HolderIdentity,
 };
 
+/// The memory of an agent that has reported nothing, in bytes: its state, and its entries in the registry, the status
+/// writer and the deadlines.
+pub const SESSION_BYTES: usize = 3 << 10;
+
 /// The state of one agent at this replica. Rare parts are boxed, because a replica has ten thousand of these.
 pub struct AgentState {
     pub session: Session,
@@ -47,7 +52,8 @@ pub struct AgentState {
     /// The deadline that is scheduled for this session.
     pub timer: Option<Instant>,
     pub status: StatusOwnership,
-    pub share_key: ShareKey,
+    /// Pays for this state. Its account belongs to the agent's first client.
+    pub memory: Reservation,
     /// The agent has polled only once, and its client has many sessions. It gets no object until it polls again.
     pub awaits_second_poll: bool,
     /// `None` unless the fleet stores effective configurations.
@@ -117,7 +123,7 @@ pub enum OpenRequest {
 
 impl AgentState {
     /// Creates the state of an agent from its objects in the cache.
-    pub fn new(uid: InstanceUid, share_key: ShareKey, objects: &[Arc<AgentSummary>], http_silence: Duration) -> Self {
+    pub fn new(uid: InstanceUid, memory: Reservation, objects: &[Arc<AgentSummary>], http_silence: Duration) -> Self {
         let object = valid_object(objects).cloned();
         let had_requests = object.as_ref().is_some_and(|object| object.certificate.is_some());
         Self {
@@ -125,7 +131,7 @@ impl AgentState {
             version: 0,
             timer: None,
             status: StatusOwnership::default(),
-            share_key,
+            memory,
             awaits_second_poll: false,
             effective_config: None,
             fast_path_until: None,
@@ -151,6 +157,23 @@ impl AgentState {
             fleet_acceptance: Acceptance::Admitted,
             is_status_read: false,
         }
+    }
+
+    /// Returns the key under which the agent counts towards limits that clients share.
+    pub fn share_key(&self) -> ShareKey {
+        self.memory.account().key()
+    }
+
+    /// Makes the client pay for what the agent has reported. The status writer keeps a second copy of it.
+    pub fn record_memory(&mut self) {
+        self.memory.record(SESSION_BYTES + 2 * self.session.record().memory_bytes());
+    }
+
+    /// Forgets offers that did not fit into the memory, so that the next decision tries again. Returns whether there were any.
+    pub fn retry_offers(&mut self) -> bool {
+        let lacks_settings = self.connection_settings.as_ref().is_some_and(|settings| settings.is_over_budget());
+        let lacks_packages = self.prerequisites.as_ref().is_some_and(|prerequisites| prerequisites.is_over_budget);
+        self.assignment.retry_files() || lacks_settings || lacks_packages
     }
 
     /// Returns whether the sender needs no access check: it has passed one on this WebSocket, and nothing has changed
@@ -248,6 +271,8 @@ impl AgentState {
             object: self.object.as_deref(),
             fleet: self.admitting_fleet()?,
             revision: self.assignment.offered_revision().filter(|_| !is_behind)?,
+            components: self.assignment.files().map_or(&[], |files| &files.components),
+            account: self.memory.account(),
             config: self.assignment.offer(last_offered).remote_config.map(|config| config.hash),
         })
     }

@@ -55,6 +55,8 @@ pub enum AuthorizationError {
     UidTaken(UidConflict),
     /// The client may not have another session.
     NoCapacity,
+    /// The client has used up its share of the memory.
+    OverBudget,
 }
 
 /// Why an instance UID belongs to another agent.

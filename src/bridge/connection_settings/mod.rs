@@ -9,6 +9,7 @@ use std::{
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use opamp::{
+    memory::{MemoryAccount, OverBudget},
     messages::AgentCapabilities as Capability,
     offers::{EncodedOffer, connection_settings::Recipient},
     time::Now,
@@ -40,20 +41,19 @@ impl AgentSettings {
     pub fn new(
         fleet: &FleetEntry,
         settings: &MemberConnectionSettings,
-        recipient: Recipient,
-        acceptance: Acceptance,
+        (recipient, acceptance): (Recipient, Acceptance),
+        account: &MemoryAccount,
         inputs: &AgentInputs<'_>,
     ) -> Self {
         let (found, mut offer) = (inputs.certificate_to_offer(fleet), SettingsOffer::Nothing);
         if acceptance == Acceptance::Admitted {
             let issued = found.as_ref().map(|(certificate, bundle)| (&**certificate, &**bundle));
-            offer = create_offer(settings, issued, recipient, |endpoint| inputs.authorities_of(endpoint));
+            offer = create_offer(settings, issued, recipient, |endpoint| inputs.authorities_of(endpoint))
+                .paid_by(account, inputs.shared_offers);
         }
         let (mut issued, mut recheck_at) = (IssuedCertificateView::NotIssued, None);
         if settings.settings.issues_certificates() {
             (issued, recheck_at) = (issued_view(fleet, recipient, inputs), next_certificate_change(fleet, inputs));
-        } else if let SettingsOffer::Offered(offer) = &mut offer {
-            *offer = inputs.shared_offers.share(Arc::clone(offer));
         }
         Self { basis: (settings.clone(), recipient, acceptance), offer, issued, recheck_at }
     }
@@ -71,8 +71,12 @@ impl AgentSettings {
     pub fn offer(&self) -> Option<Arc<EncodedOffer>> {
         match &self.offer {
             SettingsOffer::Offered(offer) | SettingsOffer::Partial(offer, _) => Some(Arc::clone(offer)),
-            SettingsOffer::Nothing | SettingsOffer::Withheld(_) => None,
+            SettingsOffer::Nothing | SettingsOffer::Withheld(_) | SettingsOffer::OverBudget => None,
         }
+    }
+
+    pub fn is_over_budget(&self) -> bool {
+        matches!(self.offer, SettingsOffer::OverBudget)
     }
 
     /// Returns the state of the settings for the status.
@@ -82,6 +86,9 @@ impl AgentSettings {
             SettingsOffer::Offered(offer) => ConnectionSettingsView::Offered(offer.hash),
             SettingsOffer::Partial(offer, why) => ConnectionSettingsView::Partial(offer.hash, why.to_string()),
             SettingsOffer::Withheld(why) => ConnectionSettingsView::Withheld(why.to_string()),
+            SettingsOffer::OverBudget => ConnectionSettingsView::Withheld(format!(
+                "the settings for this agent do not fit, because its credential has too many: {OverBudget}"
+            )),
         }
     }
 }

@@ -1,25 +1,24 @@
 //! Creates the connection settings for one agent from the settings of its fleet and the agent's certificate.
 
-use std::{
-    collections::HashMap,
-    error::Error,
-    sync::{Arc, Weak},
-};
+use std::{error::Error, sync::Arc};
 
 use opamp::{
+    memory::MemoryAccount,
     messages::AgentCapabilities as Capability,
     offers::{
-        EncodedOffer, OfferHash,
+        EncodedOffer,
         connection_settings::{
             Certificate, Confidential, OpampSettings, OpampTlsSettings, Recipient, Verification, encode_offer,
         },
     },
 };
-use parking_lot::Mutex;
 
 use crate::{
     certificates::certificate_secret::{AgentCertificate, IssuedCertificateBundle},
-    fleets::offers::connection_settings::{MemberConnectionSettings, SettingsUnavailable},
+    fleets::offers::{
+        SharedOffers,
+        connection_settings::{MemberConnectionSettings, SettingsUnavailable},
+    },
     revisions::revision::SecretContent,
 };
 
@@ -34,22 +33,23 @@ pub enum SettingsOffer {
     Partial(Arc<EncodedOffer>, Box<SettingsUnavailable>),
     /// None for now, for this reason. The agent keeps its current settings.
     Withheld(Box<str>),
+    /// None for now, because the agent's client has too much memory already.
+    OverBudget,
 }
 
-/// Offers that many agents have in common, stored once. All agents without their own certificate get the same offer.
-#[derive(Default)]
-pub struct SharedOffers(Mutex<HashMap<OfferHash, Weak<EncodedOffer>>>);
-
-impl SharedOffers {
-    pub fn share(&self, offer: Arc<EncodedOffer>) -> Arc<EncodedOffer> {
-        let mut offers = self.0.lock();
-        if let Some(shared) = offers.get(&offer.hash).and_then(Weak::upgrade) {
-            return shared;
+impl SettingsOffer {
+    /// Shares the offer with other agents. All agents without their own certificate get the same one.
+    pub fn paid_by(self, account: &MemoryAccount, shared: &SharedOffers) -> Self {
+        let share = |offer: Arc<EncodedOffer>| {
+            shared.share(Arc::unwrap_or_clone(offer), |bytes| account.reserve_in_transit(bytes))
+        };
+        match self {
+            Self::Offered(offer) => share(offer).map_or(Self::OverBudget, Self::Offered),
+            Self::Partial(offer, missing) => {
+                share(offer).map_or(Self::OverBudget, |offer| Self::Partial(offer, missing))
+            }
+            Self::Nothing | Self::Withheld(_) | Self::OverBudget => self,
         }
-        // New offers are rare, so this is a good time to remove those that no agent uses any more.
-        offers.retain(|_, shared| shared.strong_count() > 0);
-        offers.insert(offer.hash, Arc::downgrade(&offer));
-        offer
     }
 }
 

@@ -7,6 +7,7 @@ mod packages;
 use std::sync::Arc;
 
 use opamp::{
+    memory::MemoryAccount,
     messages::AgentCapabilities as Capability,
     offers::{EncodedOffer, Offer, OfferHash, OfferKind},
     reports::Attributes,
@@ -22,6 +23,7 @@ use crate::{
     },
     api::{condition::ConditionStatus, reasons::AgentReason},
     fleets::{FleetEntry, LoadedRevision},
+    revisions::validation::collector_config::RequiredComponent,
 };
 
 /// What an agent gets besides its configuration, or instead of it.
@@ -30,6 +32,8 @@ pub struct OfferPrerequisites {
     /// The packages that the agent is offered now.
     packages: Option<Arc<EncodedOffer>>,
     pub view: PrerequisitesView,
+    /// Whether the packages did not fit into the memory.
+    pub is_over_budget: bool,
 }
 
 impl OfferPrerequisites {
@@ -47,6 +51,10 @@ pub struct AssignedAgent<'a> {
     pub object: Option<&'a AgentSummary>,
     pub fleet: &'a FleetEntry,
     pub revision: &'a LoadedRevision,
+    /// The components that the agent's files need.
+    pub components: &'a [RequiredComponent],
+    /// Pays for the agent's offers.
+    pub account: &'a MemoryAccount,
     /// The hash of the revision's configuration for this agent.
     pub config: Option<OfferHash>,
 }
@@ -54,7 +62,17 @@ pub struct AssignedAgent<'a> {
 impl AssignedAgent<'_> {
     /// Decides what the agent gets now.
     pub fn prerequisites(&self, inputs: &AgentInputs<'_>) -> OfferPrerequisites {
-        let (mut offer, mut packages) = self.packages(inputs);
+        let (offer, mut packages) = self.packages(inputs);
+        let offer = offer
+            .map(|offer| inputs.shared_offers.share(offer, |bytes| self.account.reserve_in_transit(bytes)))
+            .transpose();
+        if let Err(error) = offer {
+            packages = OfferConditionView::Known(
+                AgentReason::InstallPending,
+                format!("the packages for this agent do not fit, because its credential has too many: {error}"),
+            );
+        }
+        let (is_over_budget, mut offer) = (offer.is_err(), offer.unwrap_or_default());
         let record = self.session.record();
         let config = self.config.filter(|_| record.capabilities.has(Capability::AcceptsRemoteConfig));
         let result = config.map(|hash| offer_result(record, hash.as_bytes()).0);
@@ -76,11 +94,10 @@ impl AssignedAgent<'_> {
             let message = "the agent gets the configuration after it has installed its packages";
             config = Some((AgentReason::WaitingForPackages, message.into()));
         }
-        let offer = offer.map(|offer| inputs.shared_offers.share(Arc::new(offer)));
         let config = config.map(|(reason, message)| OfferConditionView::Known(reason, message)).unwrap_or_default();
         let view =
             PrerequisitesView::default().with(OfferKind::RemoteConfig, config).with(OfferKind::Packages, packages);
-        OfferPrerequisites { packages: offer, view }
+        OfferPrerequisites { packages: offer, view, is_over_budget }
     }
 
     /// Returns whether the agent comes from a newer revision. Once the status shows the older revision, the reason
@@ -106,7 +123,7 @@ impl AssignedAgent<'_> {
         let record = self.session.record();
         let reports = record.capabilities.has(Capability::ReportsAvailableComponents);
         let available = record.available_components.as_ref().filter(|_| reports)?;
-        let required = self.revision.required_components(&self.session.uid(), self.attributes);
+        let required = self.components;
         if !required.is_empty() && self.session.expects_components() {
             return Some((AgentReason::Pending, "the agent has not reported its components yet".into()));
         }

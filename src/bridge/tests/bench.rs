@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use opamp::{
     InstanceUid,
+    memory::MemoryBudget,
     messages::{
         AgentCapabilities as Capability, AgentDescription, AgentDisconnect, AgentToServer, AnyValue, ComponentHealth,
         KeyValue, RemoteConfigStatus, RemoteConfigStatuses, ServerToAgent, any_value,
@@ -55,6 +56,9 @@ pub(super) const OWN: &str = "opamp-system";
 /// Longer than the writer waits for further changes.
 pub(super) const WRITE_DELAY: Duration = Duration::from_secs(1);
 
+/// The memory budget of a replica in bytes.
+pub(super) const MEMORY: usize = 32 << 20;
+
 /// A running replica.
 pub(super) struct Replica {
     pub(super) bridge: Arc<Bridge>,
@@ -97,6 +101,7 @@ impl Replica {
             owner,
             max_pending: 500,
             max_sessions,
+            memory: MemoryBudget::new(MEMORY),
             http_silence: Duration::from_secs(300),
         }
     }
@@ -349,7 +354,7 @@ impl Socket {
 
 fn decoded(exchange: Exchange) -> Vec<ServerToAgent> {
     let decode = |outbound: opamp::session::Outbound| {
-        let bytes = [&outbound.head[..], &outbound.tail.unwrap_or_default()].concat();
+        let bytes = outbound.to_vec();
         ServerToAgent::decode(&*bytes).expect("a ServerToAgent")
     };
     exchange.send.into_iter().map(decode).collect()

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use opamp::{
     InstanceUid,
-    messages::{ComponentHealth, RemoteConfigStatuses},
+    messages::ComponentHealth,
 };
 use opamp_server::now;
 use serde_json::{Value, json};
 
 use super::{
-    bench::{Agent, Replica, Socket, advance, new_uid, offered, settled},
-    credentials::{decide, edge, issued_to, manual, next_year, principal, token},
+    bench::{Agent, Replica, Socket, advance},
+    credentials::{edge, token},
 };
-use crate::api::condition::ConditionType::{Accepted, CommandSent, Ready};
+use crate::api::condition::ConditionType::{CommandSent, Ready};
 
 const PAST: &str = "2020-01-01T12:00:00.5Z";
 const ACCEPTS_RESTART: u64 = 0x400;
@@ -98,64 +98,6 @@ async fn same_request_restarts_many_agents_evenly_over_the_period() {
     // The mean is 25, and three standard deviations are 13.
     assert!(quarters.iter().all(|count| (12..=38).contains(count)), "{quarters:?}");
     assert_eq!(quarters.iter().sum::<usize>(), 100);
-}
-
-#[tokio::test(start_paused = true)]
-async fn new_uid_keeps_identity_approval_and_failures_at_every_replica() {
-    // AMB-13
-    let one = Replica::alone(vec![manual()]);
-    let (socket, mut agent) = join(&one, Agent::new(), 0);
-    one.settled().await;
-    decide(&one, agent.uid, "Approved");
-    one.settled().await;
-    let hash = offered(&socket.pushed()[0]).expect("an offer");
-    socket.send_one(&agent.about(&hash, RemoteConfigStatuses::Failed, "no such exporter"));
-    request(&one, &agent, "reidentify", PAST).await;
-    let uid = new_uid(&socket.pushed()[0]).expect("a new uid");
-    assert_eq!(new_uid(&socket.send_one(&agent.heartbeat())), Some(uid), "the same until the agent uses it");
-    assert_eq!(one.status(agent.uid).commands.new_instance_uid, Some(uid.to_string()));
-
-    let two = Replica::with(one.server.clone(), ("opamp-operator-1", "other"), vec![manual()]);
-    let other = two.poll_by(&principal("serviceaccount:telemetry/collector"), &Agent::of(uid).report());
-    assert!(new_uid(&other).is_some(), "another identity cannot use the uid");
-    assert_eq!(offered(&two.poll_by(&token(), &Agent::of(uid).report())), None, "the failed offer");
-    settled(&[&one, &two]).await;
-    assert_eq!((two.condition(uid, Accepted).as_str(), two.holder(uid).1), ("True, Admitted", 2));
-    decide(&two, uid, "Denied");
-    two.settled().await;
-    assert_eq!(two.condition(uid, Accepted), "False, Denied");
-    assert_eq!(two.status(uid).commands.approved_as, None, "the approval does not return");
-}
-
-#[tokio::test(start_paused = true)]
-async fn new_uid_admits_neither_a_pending_nor_a_denied_agent() {
-    let replica = Replica::alone(vec![manual()]);
-    let (socket, mut agent) = join(&replica, Agent::new(), ACCEPTS_RESTART);
-    replica.settled().await;
-    patch(&replica, &agent, &json!({"restart": {"requestedAt": PAST}, "reidentify": {"requestedAt": PAST}}));
-    replica.settled().await;
-    assert_eq!(replica.status(agent.uid).commands.restart, None, "the restart would not be sent");
-    agent.uid = new_uid(&socket.pushed()[0]).expect("a new uid");
-    assert_eq!(agent.join(&socket), None);
-    replica.settled().await;
-    assert_eq!(replica.condition(agent.uid, Accepted), "False, PendingApproval");
-    patch(&replica, &agent, &json!({"access": "Denied", "reidentify": {"requestedAt": PAST}}));
-    replica.settled().await;
-    assert_eq!(replica.condition(agent.uid, CommandSent), "False, AgentOffline");
-    assert_eq!(replica.server.list().len(), 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn previous_certificate_authenticates_the_new_uid() {
-    // CSR-11
-    let (replica, mut agent) = (Replica::alone(vec![edge()]), Agent::new());
-    let certificate = issued_to(agent.uid, 1, next_year());
-    replica.poll_by(&certificate, &agent.report());
-    request(&replica, &agent, "reidentify", PAST).await;
-    agent.uid = new_uid(&replica.poll_by(&certificate, &agent.heartbeat())).expect("a new uid");
-    assert_eq!(new_uid(&replica.poll_by(&certificate, &agent.report())), None);
-    replica.settled().await;
-    assert_eq!((replica.holder(agent.uid).1, replica.status(agent.uid).certificate), (2, None));
 }
 
 #[tokio::test(start_paused = true)]

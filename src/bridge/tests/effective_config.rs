@@ -62,6 +62,7 @@ impl Bench {
             owner,
             max_pending: 10,
             max_sessions: 10,
+            memory: opamp::memory::MemoryBudget::unlimited(),
             http_silence: Duration::from_secs(300),
         };
         let index = AgentCache::with_agents([]);
@@ -135,7 +136,7 @@ impl Bench {
 
 fn flags(sent: &[Outbound]) -> u64 {
     sent.iter().fold(0, |flags, outbound| {
-        let bytes = [&outbound.head[..], outbound.tail.as_deref().unwrap_or_default()].concat();
+        let bytes = outbound.to_vec();
         flags | ServerToAgent::decode(&bytes[..]).expect("a message").flags
     })
 }

@@ -50,6 +50,13 @@ impl FleetEntry {
         self.giving_file(text, ContentOrigin::Secret)
     }
 
+    /// Offers a template with this source to every agent.
+    pub(super) fn rendering(self, source: &str) -> Self {
+        let mut revision = with_file(source, ContentOrigin::Inline);
+        revision.entries[0].template = crate::api::remote_config::TemplateMode::Jinja;
+        self.giving_revision(revision)
+    }
+
     /// Offers these connection settings and a file with this text to every agent.
     pub(super) fn connecting(self, text: &str, settings: frozen::RevisionConnectionSettings) -> Self {
         let revision = Revision { opamp: Some(settings), ..with_file(text, ContentOrigin::Inline) };

@@ -19,6 +19,7 @@ mod effective_config;
 mod fleets;
 mod gateways;
 mod identities;
+mod memory;
 mod moves;
 mod offers;
 mod packages;

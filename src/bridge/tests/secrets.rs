@@ -1,13 +1,20 @@
 //! Agents quote their configuration in error messages. The operator redacts everything that came from a Secret.
 
+use std::sync::Arc;
+
 use opamp::{
-    messages::{ConnectionSettingsStatus, ConnectionSettingsStatuses, RemoteConfigStatuses as State},
+    messages::{AgentToServer, ConnectionSettingsStatus, ConnectionSettingsStatuses, RemoteConfigStatuses as State},
     offers::OfferKind,
 };
 
 use super::{
     bench::{Agent, Replica, fleet, offered},
     settings::{able, about, by_token, plain, settings},
+};
+use crate::{
+    api::enrollment::Approval,
+    fleets::FleetEntry,
+    revisions::{credentials::Credentials, secret_redactor::SecretRedactor},
 };
 
 fn edge(secret: &str) -> Vec<crate::fleets::FleetEntry> {
@@ -32,7 +39,8 @@ async fn agent_errors_do_not_reveal_current_or_previous_secrets() {
         assert!(answers.contains("bad token [redacted]"), "{answers}");
         assert!(!answers.contains("canary"), "{answers}");
         // The next configuration follows at once, while the agent still reports errors about the previous one.
-        replica.publish(edge(&format!("token: {}", ["canary-two", "canary-three", "canary-four"][number])));
+        let next = edge(&format!("token: {}", ["canary-two", "canary-three", "canary-four"][number]));
+        replica.publish(rotated(&edge(&format!("token: {quoted}")), &next));
         let next = offered(&socket.due()[0]).expect("an offer");
         socket.send_one(&agent.about(&hash, State::Failed, &format!("late: {quoted}")));
         replica.settled().await;
@@ -83,7 +91,7 @@ async fn previous_secrets_are_redacted_after_an_agent_reconnects() {
     let hash = agent.join(&socket).expect("an offer");
     socket.close();
     replica.settled().await;
-    replica.publish(edge("token: canary-two"));
+    replica.publish(rotated(&edge("token: canary-one"), &edge("token: canary-two")));
     replica.settled().await;
     replica.open().send_one(&agent.about(&hash, State::Failed, "bad token canary-one"));
     replica.settled().await;
@@ -91,36 +99,38 @@ async fn previous_secrets_are_redacted_after_an_agent_reconnects() {
     assert!(answers.contains("bad token [redacted]") && !answers.contains("canary"), "{answers}");
 }
 
-#[tokio::test(start_paused = true)]
-async fn previous_revision_is_dropped_after_the_new_one_is_applied() {
-    let replica = Replica::alone(edge("token: canary-one"));
-    let (socket, mut agent) = (replica.open(), Agent::new());
-    agent.join(&socket);
-    let previous_states = |replica: &Replica| {
-        replica.bridge.sessions.inspect(agent.uid, |state| {
-            state.assignment.fleets_to_redact(&replica.bridge.parts.fleet_cache.load()).len()
-        })
-    };
-    assert_eq!(previous_states(&replica), Some(1));
-    let mut agent = agent.clone();
-    replica.publish(edge("token: canary-two"));
-    let hash = offered(&socket.due()[0]).expect("an offer");
-    assert_eq!(previous_states(&replica), Some(2));
-    socket.send_one(&agent.about(&hash, State::Applied, ""));
-    assert_eq!(previous_states(&replica), Some(1));
+/// Returns a fleet after a rotation: the leader has added the previous secrets to its credentials.
+fn rotated(previous: &[FleetEntry], next: &[FleetEntry]) -> Vec<FleetEntry> {
+    let texts: Vec<String> = previous[0].redactors().flat_map(SecretRedactor::patterns).map(Into::into).collect();
+    let credentials = Credentials::default().with_missing_from(&next[0].credentials.clone().unwrap_or_default());
+    let credentials = Some(Arc::new(credentials.redacting(&texts, None)));
+    vec![FleetEntry { credentials, ..next[0].clone() }]
 }
 
 #[tokio::test(start_paused = true)]
-async fn previous_token_is_redacted_until_the_new_settings_are_applied() {
+async fn previous_token_is_redacted_after_a_rotation() {
     let replica = Replica::alone(plain("Bearer canary-one"));
     let (socket, mut agent) = (by_token(&replica), able());
     agent.join(&socket).expect("an offer");
-    replica.publish(plain("Bearer canary-two"));
+    replica.publish(rotated(&plain("Bearer canary-one"), &plain("Bearer canary-two")));
     let (hash, _) = socket.due().iter().find_map(settings).expect("settings");
     socket.send_one(&about(&mut agent, &hash, ConnectionSettingsStatuses::Failed, "keeping Bearer canary-one"));
     replica.settled().await;
     let written = everything(&replica);
     assert!(written.contains("keeping") && !written.contains("canary"), "{written}");
-    socket.send_one(&about(&mut agent, &hash, ConnectionSettingsStatuses::Applied, ""));
-    assert_eq!(replica.bridge.sessions.inspect(agent.uid, |state| state.assignment.previous_fleets.len()), Some(0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn mark_does_not_confirm_a_guess_at_the_secret_of_another_tenant() {
+    let mut waits_for_approval = fleet("manual", "edge").giving_secret("token: Spring-2026");
+    waits_for_approval.enrollment.approval = Approval::Manual;
+    let mut needs_a_token = fleet("bank", "edge").giving_secret("token: Winter-2026");
+    needs_a_token.enrollment = super::credentials::edge().enrollment;
+    let own = FleetEntry { priority: 1, ..fleet("telemetry", "edge").giving_secret("token: Autumn-2026") };
+    let replica = Replica::alone(vec![own, waits_for_approval, needs_a_token]);
+    let mut agent = Agent::new();
+    let health = agent.clone().unhealthy("Spring-2026 Autumn-2026 Winter-2026").health;
+    replica.open().send_one(&AgentToServer { health, ..agent.report() });
+    replica.settled().await;
+    assert!(everything(&replica).contains("Spring-2026 [redacted] Winter-2026"), "{}", everything(&replica));
 }

@@ -1,4 +1,4 @@
-//! Acts on `spec.reoffer`, `spec.restart` and `spec.reidentify`.
+//! Acts on `spec.reoffer` and `spec.restart`.
 
 use opamp::session::OneTimeMessage;
 
@@ -20,22 +20,18 @@ impl AgentUpdate<'_> {
         if requests.restart != previous.restart && requests.restart.as_ref().is_some_and(is_ours) {
             self.state.session.enqueue(OneTimeMessage::Restart);
         }
-        if requests.reidentify != previous.reidentify
-            && requests.reidentify.as_ref().is_some_and(is_ours)
-            && let Some(new_uid) = requests.new_uid
-        {
-            self.state.session.enqueue(OneTimeMessage::Reidentify(new_uid));
-        }
         self.needs_push |= requests != previous;
     }
 
-    /// Writes the status when a scheduled command is due, so that the writer grants it. Sets the deadline for the next.
+    /// Writes the status when a scheduled command is due, so that the writer grants it. Until then, sets a deadline.
     pub(super) fn schedule_commands(&mut self) {
         let (was_scheduled, now) = (self.state.next_command_at.take().is_some(), self.now);
-        let Some(RequestsSummary { due, .. }) = self.state.requests() else { return };
-        let is_due = was_scheduled && due.iter().any(|at| *at <= now.wall);
-        let delay = due.iter().filter(|at| **at > now.wall).min().map(|at| at.duration_since(now.wall).unsigned_abs());
-        self.state.next_command_at = delay.and_then(|delay| now.instant.checked_add(delay)).map(Box::new);
-        self.write(is_due.then_some(Urgency::Configuration));
+        let Some(due) = self.state.requests().and_then(|requests| requests.restart_due) else { return };
+        if now.wall < due {
+            let delay = due.duration_since(now.wall).unsigned_abs();
+            self.state.next_command_at = now.instant.checked_add(delay).map(Box::new);
+        } else if was_scheduled {
+            self.write(Urgency::Configuration);
+        }
     }
 }

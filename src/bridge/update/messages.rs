@@ -1,7 +1,6 @@
 //! Decides about the events of a connection.
 
 use std::{
-    cell::LazyCell,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -10,7 +9,7 @@ use opamp::{
     InstanceUid,
     inbound::Inbound,
     messages::{AgentToServer, ComponentHealth},
-    reports::{EffectiveConfigSummary, EffectiveConfigText, for_each_text},
+    reports::{EffectiveConfigSummary, EffectiveConfigText},
     session::{Channel, ConnectionId, Session},
     violation::Violation,
 };
@@ -25,9 +24,9 @@ use crate::{
         connections::Detachment,
         effective_config::{EffectiveConfigState, stores_texts},
         pending_approvals::ApprovalWait,
+        redaction::KnownSecrets,
     },
     fleets::FleetEntry,
-    revisions::secret_redactor::SecretRedactor,
 };
 
 /// Maximum time that an agent's heartbeats take the fast path.
@@ -56,7 +55,7 @@ impl SupervisorPhase {
 }
 
 impl AgentUpdate<'_> {
-    /// Processes a message from an admitted client, and replies. Returns the rule that the message violates.
+    /// Processes a redacted message from an admitted client, and replies. Returns the rule that the message violates.
     pub fn receive(
         &mut self,
         client: &AgentClient,
@@ -69,7 +68,6 @@ impl AgentUpdate<'_> {
         }
         self.request_missing_text();
         let phase = SupervisorPhase::of(&inbound.message);
-        self.redact(&mut inbound.message);
         inbound.remote = Some(client.connection.remote);
         let has_components = inbound.message.available_components.is_some();
         let mut processed = self.state.session.receive(inbound, client.channel(), self.now);
@@ -118,19 +116,6 @@ impl AgentUpdate<'_> {
             SupervisorPhase::Started => previous.filter(|suspension| suspension.cause != cause),
             SupervisorPhase::Unknown => previous,
         };
-    }
-
-    /// Redacts the fleets' secrets, and the private keys that the operator generated for the agent.
-    fn redact(&self, message: &mut AgentToServer) {
-        let fleets = LazyCell::new(|| self.state.assignment.fleets_to_redact(&self.inputs.fleets));
-        let keys = self.inputs.certificates.iter().filter_map(|certificate| certificate.private_key.as_ref());
-        let own = LazyCell::new(|| SecretRedactor::of_texts(keys.map(|key| key.expose().as_bytes())));
-        for_each_text(message, |text| {
-            for fleet in &*fleets {
-                *text = fleet.redact(text).into_owned();
-            }
-            *text = own.redact(text).into_owned();
-        });
     }
 
     /// Updates the status of an agent that stays connected, and decides whether its heartbeats take the fast path.
@@ -211,10 +196,11 @@ impl AgentUpdate<'_> {
 
     /// Submits an effective configuration that the agent has just reported, if its fleet stores texts.
     pub(super) fn submit_text(&mut self, text: EffectiveConfigText) {
+        let Some(principal) = self.state.principal().cloned() else { return };
         let Some((fleet, summary)) = self.wanted_text() else { return };
         if self.state.effective_config.get_or_insert_default().accept(&fleet, &summary, self.now.instant) {
-            let fleets_to_redact = self.state.assignment.fleets_to_redact(&self.inputs.fleets);
-            self.act(AgentAction::StoreText(ReportedText { text, summary, fleet, fleets_to_redact }));
+            let secrets = KnownSecrets::new(&principal, self.state.assignment.known_secrets.clone(), self.inputs);
+            self.act(AgentAction::StoreText(ReportedText { text, summary, fleet, secrets }));
         }
     }
 

@@ -16,7 +16,7 @@ mod messages;
 mod objects;
 mod offers;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
 use opamp::{
@@ -37,7 +37,7 @@ use super::{
     pending_approvals::ApprovalWait,
     status_owner::StatusOwner,
 };
-use crate::{agent_status::queue::Urgency, api::agent::AgentTransport};
+use crate::{agent_status::queue::Urgency, api::agent::AgentTransport, fleets::offers::remote_config::AgentFiles};
 
 /// How long another replica may need to report that its agent has answered a ping, or has polled again.
 const PONG_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,6 +56,8 @@ pub struct AgentUpdate<'a> {
     urgency: Option<Urgency>,
     /// Whether the session may have something new to send.
     needs_push: bool,
+    /// The files that the bridge has rendered for this decision.
+    pub rendered: Option<Arc<AgentFiles>>,
     actions: AgentActions,
 }
 
@@ -64,12 +66,24 @@ impl<'a> AgentUpdate<'a> {
         (state.version, state.fast_path_until) = (state.version.wrapping_add(1), None);
         let (uid, actions) = (state.session.uid(), AgentActions::default());
         let period = state.session.presence().map(|presence| (presence.channel, presence.since));
-        Self { state, inputs, sender, uid, now: inputs.now, period, urgency: None, needs_push: false, actions }
+        Self {
+            state,
+            inputs,
+            sender,
+            uid,
+            now: inputs.now,
+            period,
+            urgency: None,
+            needs_push: false,
+            rendered: None,
+            actions,
+        }
     }
 
     /// Ends the decision and returns its actions.
     pub fn finish(mut self) -> AgentActions {
         self.schedule_commands();
+        self.state.record_memory();
         let urgency = self.urgency.map(|urgency| if self.has_low_priority() { Urgency::Other } else { urgency });
         let (state, list) = (self.state, &mut self.actions.list);
         state.candidates.retain(|client| state.session.uses_channel(client.channel()));

@@ -12,12 +12,12 @@ use crate::{
     agent_status::{agent_summary::Acceptance, agent_view::PrerequisitesView, queue::Urgency},
     bridge::{
         actions::AgentAction,
-        assignment::DesiredConnectionSettings,
+        assignment::{DesiredConnectionSettings, FilesInput},
         authorize::acceptance,
         connection_settings::AgentSettings,
         pending_approvals::{ApprovalSlot, ApprovalWait},
     },
-    fleets::AssignmentInput,
+    fleets::{AssignmentInput, offers::remote_config::AgentFiles},
 };
 
 impl AgentUpdate<'_> {
@@ -33,12 +33,18 @@ impl AgentUpdate<'_> {
         self.refresh_assignment();
         self.refresh_prerequisites();
         self.refresh_connection_settings(presence.channel);
-        self.forget_previous_secrets();
         self.needs_push |= self.state.refresh_custom_capabilities();
         self.review_open_request();
         self.request_approval_slot();
         self.audit_admission();
         self.needs_push |= hashes(self.state.offer()) != previous;
+    }
+
+    /// Continues with the files that were rendered in the background.
+    pub fn finish_rendering(&mut self, files: Option<Arc<AgentFiles>>) {
+        self.state.assignment.is_rendering = false;
+        self.rendered = files;
+        self.refresh();
     }
 
     fn refresh_assignment(&mut self) {
@@ -51,9 +57,16 @@ impl AgentUpdate<'_> {
             namespace: state.object.as_deref().map(|object| &*object.namespace),
         };
         let last_offered = state.object.as_deref().and_then(|object| object.revision.as_ref());
-        let update = state.assignment.refresh(&inputs.fleets, &input, last_offered, self.now.instant);
+        let files = FilesInput { rendered: self.rendered.as_ref(), account: state.memory.account() };
+        let update = state.assignment.refresh(&inputs.fleets, &input, files, last_offered, self.now.instant);
+        if state.assignment.needs_rendering() && !mem::replace(&mut state.assignment.is_rendering, true) {
+            self.actions.list.push(AgentAction::Render(client.clone()));
+        }
         let next = state.fleet().map_or(Acceptance::Admitted, |fleet| acceptance(fleet, &inputs.objects));
         let previous = mem::replace(&mut state.fleet_acceptance, next);
+        if let Some(credentials) = state.admitting_fleet().and_then(|fleet| fleet.credentials.clone()) {
+            state.assignment.known_secrets = Some(credentials);
+        }
         self.write((previous != next).then_some(Urgency::Configuration));
         self.write(update.urgency);
         self.actions.list.extend(update.outdated.map(AgentAction::RefreshFleet));
@@ -76,29 +89,19 @@ impl AgentUpdate<'_> {
             if current.is_some_and(|current| current.is_current(connection, (recipient, acceptance), self.now)) {
                 return;
             }
-            next = Some(AgentSettings::new(fleet, connection, recipient, acceptance, self.inputs));
+            next = Some(AgentSettings::new(
+                fleet,
+                connection,
+                (recipient, acceptance),
+                state.memory.account(),
+                self.inputs,
+            ));
         }
         let view = |settings: &AgentSettings| (settings.view(), settings.issued.clone());
         let is_changed = current.map(view) != next.as_ref().map(view);
         state.certificate_requests = desired.certificate_requests().unwrap_or(state.certificate_requests);
         state.connection_settings = next.map(Box::new);
         self.write(is_changed.then_some(Urgency::Configuration));
-    }
-
-    /// Drops the previous states of fleets once the agent has replaced the secrets that it got from them.
-    fn forget_previous_secrets(&mut self) {
-        let (offer, session) = (self.state.offer(), &self.state.session);
-        let has_applied = |kind| {
-            offer.of(kind).is_some_and(|offer| {
-                session.record().offers[kind].is_applied(offer.hash.as_bytes())
-                    || session.delivered(kind) == Some(offer.hash)
-            })
-        };
-        if has_applied(OfferKind::RemoteConfig) {
-            let previous = &mut self.state.assignment.previous_fleets;
-            previous.retain(|fleet| fleet.credentials.is_some() && !has_applied(OfferKind::ConnectionSettings));
-            previous.shrink_to_fit();
-        }
     }
 
     /// Requests a slot for an agent that needs approval. Releases it once the agent's object is pending.

@@ -125,8 +125,7 @@ impl CleanupPlanner {
         let owners: BTreeSet<HolderIdentity> =
             agents.iter().filter(|agent| agent.is_connected()).filter_map(owner).collect();
         let gone_replicas = liveness.gone(&owners, instant);
-        let mut surplus = self.surplus_objects(agents, instant);
-        surplus.extend(agents.iter().filter_map(|agent| successor_to_withdraw(agent, agents)).map(key));
+        let surplus = self.surplus_objects(agents, instant);
         if !self.needs_matching.is_empty() {
             let disconnected: BTreeSet<_> = agents.iter().filter(|it| is_disconnected(it)).map(|it| key(it)).collect();
             self.needs_matching.retain(|agent| disconnected.contains(agent));
@@ -139,7 +138,7 @@ impl CleanupPlanner {
             let is_outdated =
                 is_disconnected(agent) && (has_new_command || has_unapplied_decision(agent) || needs_matching());
             let is_orphaned = agent.is_connected() && owner(agent).is_some_and(|owner| gone_replicas.contains(&owner));
-            if surplus.contains(&key(agent)) || is_expired(agent, &retention, wall) || has_moved(agent, agents, wall) {
+            if surplus.contains(&key(agent)) || is_expired(agent, &retention, wall) {
                 tasks.push(CleanupTask::Delete(Arc::clone(agent)));
             } else if is_orphaned || is_outdated {
                 tasks.push(CleanupTask::UpdateStatus(Arc::clone(agent)));
@@ -209,29 +208,6 @@ fn is_disconnected(agent: &AgentSummary) -> bool {
     agent.connected.as_ref().is_some_and(|connected| connected.status != ConditionStatus::True)
 }
 
-/// Returns whether the agent uses the new instance UID that a user has requested, and this object is no longer needed.
-/// It is needed to keep a denial, and to revoke a certificate that is still valid.
-fn has_moved(agent: &AgentSummary, agents: &[Arc<AgentSummary>], now: Timestamp) -> bool {
-    successor(agent, agents).is_some_and(|successor| successor.epoch() > 1)
-        && !is_denied(agent)
-        && agent.certificate.as_ref().is_none_or(|certificate| certificate.not_after <= now)
-}
-
-/// Returns the unused object for the new instance UID of a denied agent. Its approval would admit the agent again.
-fn successor_to_withdraw<'a>(agent: &AgentSummary, agents: &'a [Arc<AgentSummary>]) -> Option<&'a AgentSummary> {
-    successor(agent, agents).filter(|successor| is_denied(agent) && !is_denied(successor) && successor.epoch() == 1)
-}
-
-/// Returns the object for the agent's new instance UID. It has epoch 1 until the agent uses it.
-fn successor<'a>(agent: &AgentSummary, agents: &'a [Arc<AgentSummary>]) -> Option<&'a AgentSummary> {
-    let new_uid = agent.requests.as_ref()?.new_uid?;
-    let mut objects = agents[agents.partition_point(|it| it.uid < new_uid)..].iter().take_while(|it| it.uid == new_uid);
-    objects.find(|it| it.namespace == agent.namespace).map(|it| &**it)
-}
-
-fn is_denied(agent: &AgentSummary) -> bool {
-    matches!(agent.access, Some(Access::Denied | Access::Revoked))
-}
 
 /// Returns whether a user has made a decision about the agent that its status does not show yet.
 fn has_unapplied_decision(agent: &AgentSummary) -> bool {
@@ -398,36 +374,6 @@ mod tests {
             let mut deletion = vec![CleanupTask::DeleteEffectiveConfig(secret.clone())];
             planner.skip_refused(&mut deletion, now);
             assert_eq!(deletion.is_empty(), second < 60, "{second}");
-        }
-    }
-
-    #[test]
-    fn denial_withdraws_a_new_uid_that_is_not_used_yet() {
-        for (access, epoch, expected) in
-            [("Denied", 1, true), ("Revoked", 1, true), ("Approved", 1, false), ("Denied", 2, false)]
-        {
-            let (mut old, new) = (agent(1, "shop", "False", 7), agent(2, "shop", "False", epoch));
-            old["spec"]["access"] = json!(access);
-            old["status"]["newInstanceUID"] = new["metadata"]["name"].clone();
-            let all = agents([old, new]);
-            assert_eq!(successor_to_withdraw(&all[0], &all).is_some(), expected, "{access}, {epoch}");
-        }
-    }
-
-    #[test]
-    fn previous_object_is_deleted_once_the_agent_uses_its_new_uid() {
-        for (case, epoch, access, not_after, expected) in [
-            ("moved", 2, "Approved", SINCE, true),
-            ("not used yet", 1, "Approved", SINCE, false),
-            ("denied", 2, "Denied", SINCE, false),
-            ("a valid certificate", 2, "Approved", "2026-11-29T13:00:01Z", false),
-        ] {
-            let (mut old, new) = (agent(1, "shop", "False", 7), agent(2, "shop", "False", epoch));
-            old["spec"]["access"] = json!(access);
-            old["status"]["newInstanceUID"] = new["metadata"]["name"].clone();
-            old["status"]["certificate"] = json!({"serial": "01", "notAfter": not_after});
-            let all = agents([old, new]);
-            assert_eq!(has_moved(&all[0], &all, NOW), expected, "{case}");
         }
     }
 

@@ -3,12 +3,15 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use opamp::{InstanceUid, offers::OfferHash, text::shorten};
+use opamp::{InstanceUid, memory::MemoryAccount, offers::OfferHash, text::shorten};
 
 use crate::{
     agent_status::agent_summary::{AgentSummary, FAILURE_LIMIT, InternedAttributes, OfferProgress},
     api::rollout::RolloutStatus,
-    fleets::{Bucket, LoadedRevision, offers::remote_config::OfferResult},
+    fleets::{
+        Bucket, LoadedRevision,
+        offers::remote_config::{AgentFiles, OfferResult},
+    },
     revisions::revision::SecretContent,
 };
 
@@ -42,8 +45,8 @@ pub struct RevisionComparison {
     update: Arc<LoadedRevision>,
     secrets: SecretContent,
     files: HashMap<InstanceUid, FilesComparison>,
-    /// Keeps the last offers in the caches of the revisions. The next agent probably gets the same ones.
-    last_offers: [OfferResult; 2],
+    /// The files of the last agent in both revisions. The next agent probably gets the same ones.
+    last_files: Vec<Arc<AgentFiles>>,
 }
 
 struct FilesComparison {
@@ -54,11 +57,27 @@ struct FilesComparison {
 
 impl RevisionComparison {
     pub fn new(current: Option<Arc<LoadedRevision>>, update: Arc<LoadedRevision>, secrets: SecretContent) -> Self {
-        Self { current, update, secrets, files: HashMap::new(), last_offers: [Ok(None), Ok(None)] }
+        Self { current, update, secrets, files: HashMap::new(), last_files: Vec::new() }
     }
 
     pub fn has_same_revisions(&self, other: &Self) -> bool {
         self.current == other.current && self.update == other.update
+    }
+
+    /// Compares the files of further members while `has_time` returns true. Returns whether all are compared.
+    pub fn compare(&mut self, members: &[Arc<AgentSummary>], has_time: impl Fn() -> bool) -> bool {
+        for agent in members.iter().filter(|agent| !agent.is_pending()) {
+            if self.files.get(&agent.uid).is_some_and(|files| files.attributes == agent.attributes) {
+                continue;
+            }
+            let files = self.compare_files(agent);
+            self.files.insert(agent.uid, files);
+            if !has_time() {
+                self.last_files.clear();
+                return false;
+            }
+        }
+        true
     }
 
     /// Returns the concerned members in the same order.
@@ -86,14 +105,22 @@ impl RevisionComparison {
             }
             self.files.insert(agent.uid, files);
         }
+        // Nobody pays for them.
+        self.last_files.clear();
         concerned
     }
 
     fn compare_files(&mut self, agent: &AgentSummary) -> FilesComparison {
         let attributes = agent.attributes.to_attributes();
-        let offer = |revision: &Arc<LoadedRevision>| revision.offer(&agent.uid, &attributes, self.secrets);
-        self.last_offers = [self.current.as_ref().map_or(Ok(None), offer), offer(&self.update)];
-        let [current, update] = &self.last_offers;
+        let files = |revision: &Arc<LoadedRevision>| {
+            let render =
+                || Arc::new(revision.render(&agent.uid, &attributes, self.secrets, &MemoryAccount::unlimited()));
+            revision.known_files(&agent.uid, &attributes, self.last_files.iter()).unwrap_or_else(render)
+        };
+        let (current_files, update_files) = (self.current.as_ref().map(files), files(&self.update));
+        let current = &current_files.as_ref().map_or(Ok(None), |files| files.offer.clone());
+        let update = &update_files.offer.clone();
+        self.last_files = current_files.into_iter().chain([update_files]).collect();
         FilesComparison {
             attributes: agent.attributes.clone(),
             // Without files, the operator sends nothing.

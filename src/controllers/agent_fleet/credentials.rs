@@ -41,8 +41,6 @@ pub enum CredentialsSecretChange {
     Nothing,
     /// Write the Secret. If it contains a `resourceVersion`, it replaces this version of the existing Secret.
     Write(Box<Secret>),
-    /// Delete the Secret, unless it has changed since it was read. Nothing refers to it any more.
-    Delete { name: String, version: String },
     /// The Secret cannot be written, because the operator did not create the existing Secret with this name.
     Blocked(String),
 }
@@ -52,6 +50,8 @@ pub enum CredentialsSecretChange {
 pub struct ObservedCredentials<'a> {
     /// The revision that the fleet must offer.
     pub target: Option<&'a Revision>,
+    /// The texts from Secrets in that revision.
+    pub target_secrets: &'a [String],
     /// The revisions that the fleet offers now.
     pub served: &'a [&'a Revision],
     /// Whether [`Self::served`] is complete. Otherwise, this replica has not loaded every revision that the fleet's
@@ -90,7 +90,9 @@ fn change(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> Credentials
     let previous = match observed.stored {
         StoredCredentials::Missing => None,
         StoredCredentials::Known { version, credentials } => Some((version, credentials)),
-        StoredCredentials::NotOwned if references.is_empty() => return CredentialsSecretChange::Nothing,
+        StoredCredentials::NotOwned if references.is_empty() && observed.target_secrets.is_empty() => {
+            return CredentialsSecretChange::Nothing;
+        }
         StoredCredentials::NotOwned => return CredentialsSecretChange::Blocked(credentials_secret_name(uid)),
     };
     let before = previous.map(|(_, credentials)| credentials);
@@ -99,13 +101,9 @@ fn change(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> Credentials
         Some(before) if !observed.is_complete => needed.with_missing_from(before),
         Some(_) | None => needed,
     };
+    let needed = needed.redacting(observed.target_secrets, before);
     let version = previous.map(|(version, _)| version.clone());
-    if references.is_empty() && observed.is_complete {
-        let name = credentials_secret_name(uid);
-        let delete = |version| CredentialsSecretChange::Delete { name, version };
-        return version.map_or(CredentialsSecretChange::Nothing, delete);
-    }
-    if before.map_or_else(|| needed.is_empty(), |before| *before == needed) {
+    if before.map_or_else(|| needed.is_empty(), |before| before.has_same_content(&needed)) {
         return CredentialsSecretChange::Nothing;
     }
     let mut secret = needed.to_secret(fleet, &references);
@@ -172,7 +170,6 @@ mod tests {
         let secret = match change {
             CredentialsSecretChange::Write(secret) => secret,
             CredentialsSecretChange::Nothing => return Err("nothing"),
-            CredentialsSecretChange::Delete { .. } => return Err("delete"),
             CredentialsSecretChange::Blocked(_) => return Err("blocked"),
         };
         let credentials = Credentials::from_secret(secret).expect("credentials");
@@ -192,7 +189,8 @@ mod tests {
 
     fn after_plan((target, served, is_complete, values, stored): Case<'_>) -> Result<AfterPlan, &'static str> {
         let found = found(values);
-        let observed = ObservedCredentials { target, served, is_complete, found: &found, stored: &stored };
+        let observed =
+            ObservedCredentials { target_secrets: &[], target, served, is_complete, found: &found, stored: &stored };
         after(&plan(&fleet(), &observed).change)
     }
 
@@ -217,15 +215,14 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_without_new_values_is_kept_or_deleted() {
+    fn a_secret_without_new_values_is_kept() {
         use StoredCredentials::{Missing, NotOwned};
         let new = &settings("new");
         let both: &[(&str, &str)] = &[("old", "1"), ("new", "2")];
-        let cases: [(&str, Case<'_>, &str); 7] = [
+        let cases: [(&str, Case<'_>, &str); 6] = [
             ("no settings", (None, &[], COMPLETE, &[], Missing), "nothing"),
             ("unchanged", (Some(new), &[new], COMPLETE, both, stored(&[("new", "2")])), "nothing"),
             ("never existed", (Some(new), &[], COMPLETE, &[], Missing), "nothing"),
-            ("no longer needed", (None, &[], COMPLETE, &[], stored(&[("old", "1")])), "delete"),
             ("perhaps needed", (None, &[], PARTIAL, &[], stored(&[("old", "1")])), "nothing"),
             ("another owner", (Some(new), &[], COMPLETE, both, NotOwned), "blocked"),
             ("another owner, not needed", (None, &[], COMPLETE, &[], NotOwned), "nothing"),
@@ -239,8 +236,14 @@ mod tests {
     fn credentials_secret_update_contains_the_observed_resource_version() {
         let new = settings("new");
         let (found, stored) = (found(&[("new", "2")]), stored(&[("new", "1")]));
-        let known =
-            ObservedCredentials { target: Some(&new), served: &[], is_complete: true, found: &found, stored: &stored };
+        let known = ObservedCredentials {
+            target_secrets: &[],
+            target: Some(&new),
+            served: &[],
+            is_complete: true,
+            found: &found,
+            stored: &stored,
+        };
         let CredentialsSecretChange::Write(secret) = plan(&fleet(), &known).change else { panic!("it was rotated") };
         assert_eq!(
             (secret.name_any().as_str(), secret.resource_version().as_deref()),
@@ -257,6 +260,7 @@ mod tests {
             (ResolvedReferences::new(), Some("ConnectionSettings new: header ")),
         ] {
             let known = ObservedCredentials {
+                target_secrets: &[],
                 target: Some(&new),
                 served: &[],
                 is_complete: true,
@@ -267,5 +271,37 @@ mod tests {
             assert_eq!(message.is_some(), expected.is_some());
             assert!(message.unwrap_or_default().starts_with(expected.unwrap_or_default()));
         }
+    }
+
+    #[test]
+    fn rotated_secrets_stay_in_the_texts_to_redact() {
+        let (revision, mut stored) = (settings("header"), StoredCredentials::Missing);
+        for (header, value) in [("header-canary-1", "value-canary-1"), ("header-canary-2", "value-canary-2")] {
+            let (found, target_secrets) = (&found(&[("header", header)]), &[value.to_owned()]);
+            let change = |stored: &StoredCredentials| {
+                plan(
+                    &fleet(),
+                    &ObservedCredentials {
+                        target: Some(&revision),
+                        target_secrets,
+                        served: &[],
+                        is_complete: true,
+                        found,
+                        stored,
+                    },
+                )
+                .change
+            };
+            let CredentialsSecretChange::Write(secret) = change(&stored) else { panic!("no write") };
+            let next = || StoredCredentials::Known {
+                version: "1".into(),
+                credentials: Credentials::from_secret(&secret).unwrap(),
+            };
+            assert_eq!(change(&next()), CredentialsSecretChange::Nothing, "the next plan is empty");
+            stored = next();
+        }
+        let StoredCredentials::Known { credentials, .. } = stored else { unreachable!() };
+        let text = "header-canary-1 header-canary-2 value-canary-1 value-canary-2";
+        assert_eq!(credentials.redactor().redact(text), ["[redacted]"; 4].join(" "));
     }
 }

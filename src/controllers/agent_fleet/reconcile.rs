@@ -1,11 +1,18 @@
 //! Reconciles fleets: observes their inputs and members, plans the changes, and writes them.
 
-use std::{collections::BTreeMap, panic::resume_unwind, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    panic::resume_unwind,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, ResourceExt as _, api::PostParams, runtime::controller::Action};
+use opamp::memory::{MemoryAccount, OverBudget};
+use opamp_server::work::{off_runtime, without_stalling};
 use tokio::{task::spawn_blocking, time::sleep};
 use tokio_stream::wrappers::WatchStream;
 
@@ -24,17 +31,17 @@ use crate::{
         apply::{delete, update_status},
         context::{Context, LeaderContext},
         inputs::InputSnapshot,
-        runtime::{RESYNC_INTERVAL, ReconcileError, ReconcileResult},
+        runtime::{RESYNC_INTERVAL, ReconcileError, ReconcileResult, share_key},
     },
     fleets::{LoadedRevision, fleet::RevisionReferences},
     kubernetes::{ObjectKey, RequestError},
     revisions::{
-        compile::{CompilationResult, compile},
+        compile::{CompilationResult, FleetFault, compile},
         connection_settings::RevisionConnectionSettings,
         credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
         references::{SourceKind, UnresolvedReference},
-        revision::Revision,
-        revision_secret::revision_secret_name,
+        revision::{Revision, RevisionHash},
+        revision_secret::{MAX_STORED, canonical_form, revision_secret_name},
     },
 };
 
@@ -44,6 +51,9 @@ const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 const ROLLOUT_MEMBERS_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before the operator tries again to store a Secret that the API server has refused.
 const STORAGE_RETRY: Duration = Duration::from_secs(30);
+
+/// How long one reconcile renders templates for the members of its fleet.
+const COMPARISON_SLICE: Duration = Duration::from_millis(500);
 const NAME_TAKEN: &str = "it exists, but its content is not from the operator; delete it";
 
 /// Runs the controller until the future is dropped.
@@ -76,13 +86,17 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let named = (context.named_inputs)(&fleet, &mut inputs);
     let offer = observe_offer(&fleet, &mut inputs, &context.replica);
     let (spec, secrets, commit) = (fleet.spec.clone(), context.replica.policy.secrets, next_commit(&fleet, &named));
-    let revision =
-        context.fleets.compute(&inputs, move |references| compile(&spec, &named, references, secrets)).await?;
+    let account = context.replica.watch_client.budget().account(share_key(&inputs.object));
+    let compile = move |references: &_| within_budget(&account, || compile(&spec, &named, references, secrets));
+    let revision = context.fleets.compute(&inputs, compile).await?;
+    if matches!(&*revision, Err(faults) if *faults == [over_budget()]) {
+        context.fleets.limit_lifetime(&inputs.object, STORAGE_RETRY);
+    }
     let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
     let (key, replica, now) = (&inputs.object, &context.replica, Timestamp::now());
     let members = context.members.load_full();
     let members = members.get(key).map_or(&[][..], Vec::as_slice);
-    let concerned = concerned_agents(&fleet, &offer, members, &context).await;
+    let concerned = concerned_agents(&fleet, &offer, members, &context).await?;
     let observed = ObservedFleetState {
         inputs: &revision,
         commit: commit.as_deref(),
@@ -107,6 +121,18 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     finish(&fleet, apply(&fleet, plan, &context).await, &context)
 }
 
+/// Compiles a revision if the namespace has memory for the result.
+fn within_budget(account: &MemoryAccount, compile: impl FnOnce() -> CompilationResult) -> CompilationResult {
+    if account.room() < MAX_STORED {
+        return Err(vec![over_budget()]);
+    }
+    compile()?.paid_by(account).map_err(|OverBudget| vec![over_budget()])
+}
+
+fn over_budget() -> FleetFault {
+    (FleetReason::OverBudget, format!("the revision does not fit into this namespace: {OverBudget}"))
+}
+
 fn finish(fleet: &AgentFleet, result: Result<(), ReconcileError>, context: &LeaderContext) -> ReconcileResult {
     // Until the next attempt, treat the fleet like one with invalid inputs: it offers its last revision, and says why.
     if let Err(error @ ReconcileError::NotStored(..)) = &result {
@@ -117,25 +143,34 @@ fn finish(fleet: &AgentFleet, result: Result<(), ReconcileError>, context: &Lead
 }
 
 /// Returns the members whose offer differs between the revisions in the status, if this replica has loaded both.
+/// Postpones the reconcile after [`COMPARISON_SLICE`], so that other fleets get a turn.
 async fn concerned_agents(
     fleet: &AgentFleet,
     offer: &ObservedOffer,
     members: &[Arc<AgentSummary>],
     context: &LeaderContext,
-) -> Option<Vec<ConcernedAgent>> {
+) -> Result<Option<Vec<ConcernedAgent>>, ReconcileError> {
+    let Some(mut comparison) = comparison(fleet, offer, context) else { return Ok(None) };
+    let (members, uid) = (members.to_vec(), fleet.uid().unwrap_or_default());
+    let compare = move || {
+        let deadline = Instant::now() + COMPARISON_SLICE;
+        let is_complete = comparison.compare(&members, || Instant::now() < deadline);
+        (is_complete.then(|| comparison.concerned(&members, &uid)), comparison)
+    };
+    let (concerned, comparison) = spawn_blocking(compare).await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)));
+    context.comparisons.lock().insert(ObjectKey::of(fleet), comparison);
+    concerned.map(Some).ok_or(ReconcileError::Postponed(Duration::ZERO))
+}
+
+/// Takes the comparison of the revisions in the status, with the results of previous reconciles.
+fn comparison(fleet: &AgentFleet, offer: &ObservedOffer, context: &LeaderContext) -> Option<RevisionComparison> {
     let is_evaluated = matches!(fleet.rollout_phase(), RolloutPhase::Progressing | RolloutPhase::Halted);
     let known = context.comparisons.lock().remove(&ObjectKey::of(fleet));
     let status = fleet.status.as_ref().filter(|_| offer.is_complete && is_evaluated)?;
     let loaded = |hash: &Option<String>| offer.revisions.iter().find(|it| Some(it.hash().short()) == *hash).cloned();
     let (current, update) = (loaded(&status.current_revision), loaded(&status.update_revision)?);
     let new = RevisionComparison::new(current, update, context.replica.policy.secrets);
-    let mut comparison = known.filter(|known| known.has_same_revisions(&new)).unwrap_or(new);
-    let (members, uid) = (members.to_vec(), fleet.uid()?);
-    // Templates may take seconds for all members.
-    let result = spawn_blocking(move || (comparison.concerned(&members, &uid), comparison)).await;
-    let (concerned, comparison) = result.unwrap_or_else(|panic| resume_unwind(Box::new(panic)));
-    context.comparisons.lock().insert(ObjectKey::of(fleet), comparison);
-    Some(concerned)
+    Some(known.filter(|known| known.has_same_revisions(&new)).unwrap_or(new))
 }
 
 /// What a fleet offers now.
@@ -196,7 +231,9 @@ async fn plan_credentials(
     let stored = &match inputs.content(SourceKind::Secret, &credentials_secret_name(&uid)).await? {
         Ok(content) if content.secret_type.as_deref() == Some(CREDENTIALS_TYPE) => StoredCredentials::Known {
             version: offer.credentials_version.clone().unwrap_or_default(),
-            credentials: Credentials::from_data(&uid, content.values.iter().map(|(key, value)| (&**key, &**value))),
+            credentials: without_stalling(content.size(), || {
+                Credentials::from_data(&uid, content.values.iter().map(|(key, value)| (&**key, &**value)))
+            }),
         },
         Ok(_) => StoredCredentials::NotOwned,
         Err(UnresolvedReference::Object | UnresolvedReference::Key) => StoredCredentials::Missing,
@@ -206,7 +243,11 @@ async fn plan_credentials(
             return Ok(CredentialsPlan { change: CredentialsSecretChange::Nothing, not_ready });
         }
     };
-    Ok(credentials::plan(fleet, &ObservedCredentials { target, served, is_complete: offer.is_complete, found, stored }))
+    let target_secrets = revision.as_ref().map_or(&[][..], |compiled| &compiled.secrets);
+    let observed =
+        ObservedCredentials { target, target_secrets, served, is_complete: offer.is_complete, found, stored };
+    let bytes = found.values().flatten().map(|credential| credential.value.len()).sum();
+    Ok(without_stalling(bytes, || credentials::plan(fleet, &observed)))
 }
 
 fn enrollment_faults(
@@ -221,17 +262,17 @@ fn enrollment_faults(
     let issuer = issuer_fault(&key, &context.replica.certificates.faults.borrow()).filter(|_| needs_issuer);
     let client_ca = client_ca_fault(&key, fleet, &context.replica.unusable_cas.borrow());
     let client_ca = client_ca.map(|why| (FleetReason::ClientCaNotUsable, why));
-    client_ca.into_iter().chain(issuer.map(|why| (FleetReason::IssuerNotUsable, why))).collect()
+    let memory = context.replica.fleet_cache.is_over_budget(&key).then(over_budget);
+    client_ca.into_iter().chain(issuer.map(|why| (FleetReason::IssuerNotUsable, why))).chain(memory).collect()
 }
 
 async fn apply(fleet: &AgentFleet, plan: AgentFleetPlan, context: &LeaderContext) -> Result<(), ReconcileError> {
-    let AgentFleetPlan { credentials, create, status, mut obsolete } = plan;
+    let AgentFleetPlan { credentials, create, status, obsolete } = plan;
     let (Context { client, requests, .. }, key) = (&*context.replica, ObjectKey::of(fleet));
     // The credentials that a revision refers to must exist before the revision is offered.
     match credentials {
         CredentialsSecretChange::Nothing => {}
         CredentialsSecretChange::Write(secret) => store_secret(&secret, context).await?,
-        CredentialsSecretChange::Delete { name, version } => obsolete.push((name, version)),
         CredentialsSecretChange::Blocked(name) => return Err(ReconcileError::NotStored(name, NAME_TAKEN.into())),
     }
     // The revision must exist before the status names it, because replicas read it as soon as they see the name.
@@ -272,7 +313,7 @@ async fn store_secret(secret: &Secret, context: &LeaderContext) -> Result<(), Re
     let has_content = match result {
         // A revision is named after its content, but any client can create a Secret with this name.
         Err(RequestError::AlreadyExists) if secret.immutable == Some(true) => {
-            let hash = |secret: &Secret| Revision::from_secret(secret).ok().map(|(hash, _)| hash);
+            let hash = |secret: &Secret| off_runtime(|| canonical_form(secret).ok().map(|it| RevisionHash::of(&it)));
             requests.send_after_pause(secrets.get(&name)).await.map(|found| hash(&found) == hash(secret))
         }
         written => written.map(|_| true),

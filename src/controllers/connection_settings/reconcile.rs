@@ -23,7 +23,8 @@ type ReconciledSettings = ReconciledObjects<ConnectionSettings, CredentialFaults
 
 /// Runs the controller until the future is dropped.
 pub async fn run(all: Arc<ReconciledSettings>, context: &Arc<LeaderContext>) {
-    let reconcile = |object, context| reconcile(object, Arc::clone(&all), context);
+    let shared = Arc::clone(&all);
+    let reconcile = move |object, context| reconcile(object, Arc::clone(&shared), context);
     all.run(context.fleets.named_objects::<ConnectionSettings>(), reconcile, context).await;
 }
 

@@ -16,11 +16,11 @@ use kube::{ResourceExt as _, runtime::reflector::Store};
 
 use self::{
     sources::{FetchResult, Source, Sources},
-    watches::{InputKey, WatchedKind, object_ref},
+    watches::{InputKey, object_ref},
 };
 use crate::{
     api::agent_fleet::AgentFleet,
-    kubernetes::{ObjectKey, RequestError},
+    kubernetes::{ObjectKey, RequestError, Watchable},
     revisions::{
         compile::FleetInput,
         credentials::Credential,
@@ -48,7 +48,7 @@ pub struct InputSnapshot {
 
 impl InputSnapshot {
     /// Creates a snapshot whose only input is the spec of the reconciled object.
-    pub fn new(object: &impl WatchedKind, sources: &Arc<Sources>) -> Self {
+    pub fn new(object: &impl Watchable, sources: &Arc<Sources>) -> Self {
         Self {
             object: ObjectKey::of(object),
             versions: BTreeMap::from([spec_version(object)]),
@@ -68,7 +68,7 @@ impl InputSnapshot {
     }
 
     /// Returns the existing objects of a kind that a fleet names, and adds them and their sources as inputs.
-    pub fn add_named<K: FleetInput + WatchedKind>(
+    pub fn add_named<K: FleetInput + Watchable>(
         &mut self,
         fleet: &AgentFleet,
         store: &Store<K>,
@@ -130,7 +130,7 @@ impl InputSnapshot {
     }
 }
 
-fn spec_version<K: WatchedKind>(object: &K) -> (InputKey, Option<String>) {
+fn spec_version<K: Watchable>(object: &K) -> (InputKey, Option<String>) {
     let version = format!("{}/{}", object.uid().unwrap_or_default(), object.meta().generation.unwrap_or_default());
     ((K::kind(&()).into(), ObjectKey::of(object)), Some(version))
 }

@@ -10,13 +10,20 @@ use std::{
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::{Api, Client, core::PartialObjectMeta};
+use kube::{
+    Api, Client,
+    core::{DeserializeGuard, PartialObjectMeta},
+};
+use opamp::{
+    memory::{MemoryBudget, OverBudget, Reservation},
+    shares::ShareKey,
+};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::watches::{InputWatches, WatchedKind};
+use super::watches::InputWatches;
 use crate::{
-    kubernetes::{ApiRequests, ObjectCache, ObjectKey, RequestError},
+    kubernetes::{ApiRequests, Kept, ObjectCache, ObjectKey, RequestError, Watchable},
     revisions::references::{SourceKind, UnresolvedReference},
 };
 
@@ -26,11 +33,19 @@ pub struct Source {
     key: ObjectKey,
     /// The `resourceVersion` that the watch has shown. The content may be newer.
     pub version: String,
-    content: OnceCell<SourceContent>,
+    content: OnceCell<(SourceContent, Reservation)>,
 }
 
 /// The content of a source, or why users must act. The outer error means that the API server could not answer.
 pub type FetchResult<'a> = Result<Result<&'a SourceContent, UnresolvedReference>, RequestError>;
+
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    OverBudget(#[from] OverBudget),
+}
 
 type SourceCache = Arc<Mutex<ObjectCache<Weak<Source>>>>;
 
@@ -40,13 +55,20 @@ pub struct Sources {
     secrets: SourceCache,
     client: Client,
     requests: ApiRequests,
+    budget: MemoryBudget,
 }
 
 impl Sources {
     /// Starts the watches, and waits until both kinds are listed.
     pub async fn watch(watches: &mut InputWatches, client: Client, requests: ApiRequests) -> Self {
         let config_maps = watch_metadata::<ConfigMap>(watches).await;
-        Self { config_maps, secrets: watch_metadata::<Secret>(watches).await, client, requests }
+        Self {
+            config_maps,
+            secrets: watch_metadata::<Secret>(watches).await,
+            client,
+            requests,
+            budget: watches.budget().clone(),
+        }
     }
 
     /// Returns the current version of an object, if it exists. All callers share its content while one of them keeps
@@ -79,31 +101,44 @@ impl Sources {
         }
     }
 
-    async fn fetch<'a, K: WatchedKind + Into<SourceContent>>(&self, source: &'a Source) -> FetchResult<'a> {
+    async fn fetch<'a, K: Watchable + Into<SourceContent>>(&self, source: &'a Source) -> FetchResult<'a> {
         let ObjectKey { namespace, name } = &source.key;
         let api: Api<K> = Api::namespaced(self.client.clone(), namespace);
-        let get = || async { self.requests.send_after_pause(api.get(name)).await.map(Into::into) };
-        match source.content.get_or_try_init(get).await {
-            Ok(content) => Ok(Ok(content)),
+        let get = || async {
+            let content: SourceContent = self.requests.send_after_pause(api.get(name)).await?.into();
+            let account = self.budget.account(ShareKey::of("sources", Some(namespace)));
+            let reservation = account.reserve(content.size())?;
+            Ok((content, reservation))
+        };
+        let error = match source.content.get_or_try_init(get).await {
+            Ok((content, _)) => return Ok(Ok(content)),
+            Err(FetchError::OverBudget(error)) => {
+                return Ok(Err(UnresolvedReference::Unreadable(format!(
+                    "it does not fit into this namespace: {error}"
+                ))));
+            }
+            Err(FetchError::Request(error)) => error,
+        };
+        match error {
             // A missing permission is the only reason to refuse this request.
-            Err(RequestError::Refused(cause)) => Ok(Err(UnresolvedReference::Unreadable(format!(
+            RequestError::Refused(cause) => Ok(Err(UnresolvedReference::Unreadable(format!(
                 "{cause}; the operator needs permission to get {} in namespace {namespace}: \
                  list the namespace in the chart value watchNamespaces, and set rbac.create=true",
                 K::plural(&()),
             )))),
             // The server could not read the object, for example because it cannot decrypt it.
-            Err(RequestError::Uncertain(cause)) => Ok(Err(UnresolvedReference::Unreadable(cause))),
-            Err(error) => Err(error),
+            RequestError::Uncertain(cause) => Ok(Err(UnresolvedReference::Unreadable(cause))),
+            error => Err(error),
         }
     }
 }
 
-async fn watch_metadata<K: WatchedKind>(watches: &mut InputWatches) -> SourceCache {
+async fn watch_metadata<K: Watchable>(watches: &mut InputWatches) -> SourceCache {
     let cache = Arc::new(Mutex::new(ObjectCache::new(watches.scope.parts())));
     let writer = Arc::clone(&cache);
-    let listed = watches.start(move |part, event| {
+    let listed = watches.start(Kept::Summary, move |part, event| {
         let mut cache = writer.lock();
-        (cache.apply(part, event, |_: PartialObjectMeta<K>| Some(Weak::new())), cache.is_complete())
+        (cache.apply(part, event, |_: DeserializeGuard<PartialObjectMeta<K>>| Some(Weak::new())), cache.is_complete())
     });
     listed.await;
     cache
@@ -115,6 +150,14 @@ pub struct SourceContent {
     pub values: BTreeMap<String, Bytes>,
     /// The `type` of a Secret, or `None` for a ConfigMap.
     pub secret_type: Option<String>,
+}
+
+impl SourceContent {
+    /// Returns the memory of the content in bytes.
+    pub fn size(&self) -> usize {
+        const ENTRY_BYTES: usize = 192;
+        self.values.iter().map(|(key, value)| ENTRY_BYTES + key.len() + value.len()).sum()
+    }
 }
 
 impl From<ConfigMap> for SourceContent {

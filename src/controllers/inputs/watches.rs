@@ -1,41 +1,31 @@
 //! Watches the inputs, and tells the controllers which object has changed.
 
-use std::{fmt::Debug, future::ready};
+use std::future::ready;
 
 use futures::StreamExt as _;
-use k8s_openapi::NamespaceResourceScope;
 use kube::{
-    Resource, ResourceExt as _,
+    ResourceExt as _,
     core::DeserializeGuard,
     runtime::{
         reflector::{self, ObjectRef, Store},
         watcher::Event,
     },
 };
-use serde::de::DeserializeOwned;
+use opamp::memory::MemoryBudget;
 use tokio::{sync::broadcast, task::JoinSet};
 
-use crate::kubernetes::{ObjectCache, ObjectChange, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config};
+use crate::kubernetes::{
+    Kept, ObjectCache, ObjectChange, ObjectKey, Scope, WatchClient, WatchNamespace, Watchable, watch_config,
+};
 
 /// The number of changes that a controller may fall behind. Beyond that, it reconciles all its objects.
 const CHANGE_CAPACITY: usize = 4_096;
-
-/// A namespaced kind that the leader can watch.
-pub trait WatchedKind:
-    Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
-{
-}
-
-impl<K: Clone + Debug + DeserializeOwned + Send + Sync + 'static> WatchedKind for K where
-    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
-{
-}
 
 /// The kind, namespace and name of an object.
 pub type InputKey = (String, ObjectKey);
 
 /// Returns the key of an object in kube's stores.
-pub fn object_ref<K: WatchedKind>(key: &ObjectKey) -> ObjectRef<K> {
+pub fn object_ref<K: Watchable>(key: &ObjectKey) -> ObjectRef<K> {
     ObjectRef::new(&key.name).within(&key.namespace)
 }
 
@@ -53,28 +43,35 @@ impl InputWatches {
         Self { client, scope, changes: broadcast::Sender::new(CHANGE_CAPACITY), tasks: JoinSet::new() }
     }
 
+    /// Returns the budget that pays for the inputs.
+    pub fn budget(&self) -> &MemoryBudget {
+        self.client.budget()
+    }
+
     /// Starts to watch a kind, and waits until it is listed. `apply` updates a cache. It returns the changes, and
     /// whether the cache is complete.
-    pub async fn start<K: WatchedKind, T>(
+    pub async fn start<K: Watchable, T>(
         &mut self,
-        mut apply: impl FnMut(&WatchNamespace, Event<K>) -> (Vec<ObjectChange<T>>, bool) + Send + 'static,
+        kept: Kept,
+        mut apply: impl FnMut(&WatchNamespace, Event<DeserializeGuard<K>>) -> (Vec<ObjectChange<T>>, bool) + Send + 'static,
     ) {
         let sender = self.changes.clone();
-        let mut is_complete = self.client.watch_scope(&self.scope, &watch_config()).map(move |(part, event)| {
-            let (changes, is_complete) = apply(&part, event);
-            for change in changes {
-                // An error means that no controller runs yet.
-                let _ = sender.send((K::kind(&()).into(), change.key));
-            }
-            is_complete
-        });
+        let mut is_complete =
+            self.client.watch_guarded(&self.scope, &watch_config(), kept).map(move |(part, event)| {
+                let (changes, is_complete) = apply(&part, event);
+                for change in changes {
+                    // An error means that no controller runs yet.
+                    let _ = sender.send((K::kind(&()).into(), change.key));
+                }
+                is_complete
+            });
         while is_complete.next().await == Some(false) {}
         self.tasks.spawn(is_complete.for_each(|_| ready(())));
     }
 
     /// Returns a store with all objects of a kind. kube's `reflector` cannot fill it: the list of one namespace would
     /// remove the objects of the other namespaces, and those that this version cannot decode.
-    pub async fn reflect<K: WatchedKind>(&mut self) -> Store<K> {
+    pub async fn reflect<K: Watchable>(&mut self) -> Store<K> {
         let (store, mut writer) = reflector::store::<K>();
         writer.apply_watcher_event(&Event::InitDone);
         let mut known = ObjectCache::new(self.scope.parts());
@@ -88,20 +85,15 @@ impl InputWatches {
             }
             (changes, known.is_complete())
         };
-        self.start(apply).await;
+        self.start(Kept::Content("inputs"), apply).await;
         store
     }
 }
 
-/// Returns `None` for an object that this version cannot decode; a newer version may have written it. Removes the
-/// metadata that is as large as the object itself.
-fn decode<K: WatchedKind>(object: DeserializeGuard<K>) -> Option<K> {
-    let ObjectKey { namespace, name } = ObjectKey::of(&object);
-    let Ok(mut object) = object.0 else {
-        tracing::warn!(namespace, name, "cannot decode {}; keeping the last valid version", K::kind(&()));
-        return None;
-    };
-    object.meta_mut().managed_fields = None;
+/// Returns `None` for an unreadable object, so that its last readable version stays in use. Removes the annotation that
+/// is as large as the object itself.
+fn decode<K: Watchable>(object: DeserializeGuard<K>) -> Option<K> {
+    let mut object = object.0.ok()?;
     object.annotations_mut().remove("kubectl.kubernetes.io/last-applied-configuration");
     Some(object)
 }

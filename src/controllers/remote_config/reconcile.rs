@@ -21,7 +21,8 @@ type ReconciledConfigs = ReconciledObjects<RemoteConfig, InspectionSummary>;
 
 /// Runs the controller until the future is dropped.
 pub async fn run(all: Arc<ReconciledConfigs>, context: &Arc<LeaderContext>) {
-    let reconcile = |object, context| reconcile(object, Arc::clone(&all), context);
+    let shared = Arc::clone(&all);
+    let reconcile = move |object, context| reconcile(object, Arc::clone(&shared), context);
     all.run(context.fleets.named_objects::<RemoteConfig>(), reconcile, context).await;
 }
 

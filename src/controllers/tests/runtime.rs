@@ -39,13 +39,13 @@ async fn with_fleet() -> World {
 async fn leader_limits_concurrent_requests() {
     let world = with_remote_configs(200, None);
     assert_eq!(world.run_for(3 * SECOND).await.len(), 200);
-    assert_eq!(world.server().max_in_flight, CONCURRENCY);
+    assert_eq!(usize::from(world.server().max_in_flight), CONCURRENCY);
 }
 
 #[tokio::test(start_paused = true)]
 async fn leader_sends_no_requests_during_retry_after() {
     let world = with_remote_configs(200, Some(429));
-    assert_eq!(world.run_for(2 * SECOND).await.len(), usize::from(CONCURRENCY));
+    assert_eq!(world.run_for(2 * SECOND).await.len(), CONCURRENCY);
     world.apply(SETTINGS, settings());
     assert_eq!(world.run_for(5 * SECOND).await, [""; 0], "the other kinds also wait");
     assert_ne!(world.run_for(3 * SECOND).await, [""; 0]);

@@ -18,7 +18,7 @@ impl World {
     /// Returns the only value in the fleet's Secret.
     fn value(&self) -> Option<String> {
         let data = self.server().objects.get(CREDENTIALS)?["data"].clone();
-        let value = data.as_object()?.values().next()?.as_str()?.to_owned();
+        let value = data.as_object()?.iter().find(|(key, _)| key.starts_with("value-"))?.1.as_str()?.to_owned();
         Some(String::from_utf8(STANDARD.decode(value).ok()?).expect("text"))
     }
 }
@@ -85,7 +85,7 @@ async fn credential_rotation_works_after_connection_settings_are_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deletes_credentials_secret_when_no_revision_references_it() {
+async fn removes_a_credential_when_no_revision_references_it() {
     let world = World::settled().await;
     let status = world.server().objects[FLEET]["status"].clone();
     let mut without = fleet(2, None);
@@ -95,7 +95,8 @@ async fn deletes_credentials_secret_when_no_revision_references_it() {
     let of_fleet: Vec<&str> =
         writes.iter().map(String::as_str).filter(|it| !it.contains("connectionsettings")).collect();
     let revision = ["POST secrets opamp-revision-", "PATCH agentfleets/edge/status", "event"];
-    assert_eq!(of_fleet, [&revision[..], &["DELETE secrets/opamp-credentials-0c1d2e3f"]].concat());
+    assert_eq!(of_fleet, [&revision[..], &["PUT secrets/opamp-credentials-0c1d2e3f"]].concat());
+    assert_eq!(world.value(), None);
 }
 
 #[tokio::test(start_paused = true)]

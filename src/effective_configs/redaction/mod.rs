@@ -3,39 +3,36 @@
 //! Parses the YAML and serializes it again. Redacts the values of keys that indicate a secret, and all values that the
 //! agent's fleet reads from Secrets. Layout and comments are lost.
 
-use std::borrow::Cow;
-
 use serde_json::Value;
 
 pub use crate::revisions::secret_redactor::REDACTED;
 use crate::{
-    fleets::FleetEntry,
+    api::agent::NotStored,
     revisions::{
-        secret_redactor::{Sensitivity, replace_values},
+        secret_redactor::{self, SecretRedactor, Sensitivity, is_ordinary, is_secret_key, replace_values},
         yaml::{self, Quoting},
     },
 };
 
-/// Returns the text without secrets. Returns `None` if the text is not a YAML or JSON map or list, because secrets
-/// cannot be identified in other text. `fleets` are the fleets whose secrets may occur in it.
-#[must_use]
-pub fn redact<'f>(text: &str, fleets: &(impl Iterator<Item = &'f FleetEntry> + Clone)) -> Option<String> {
+/// Returns the text without secrets. Fails if the text is not a YAML or JSON map or list, because secrets cannot be
+/// identified in other text, or if the result has more than `max_bytes`. `secrets` are those that may occur in it.
+pub fn redact(text: &str, secrets: &[&SecretRedactor], max_bytes: usize) -> Result<String, NotStored> {
     let mut document = match yaml::read(text, Quoting::Forbidden) {
-        Ok(None | Some(Value::Null)) => return Some(String::new()),
+        Ok(None | Some(Value::Null)) => return Ok(String::new()),
         Ok(Some(document @ (Value::Array(_) | Value::Object(_)))) => document,
-        Ok(Some(_)) | Err(_) => return None,
+        Ok(Some(_)) | Err(_) => return Err(NotStored::NotYaml),
     };
-    redact_document(&mut document, fleets);
-    serde_saphyr::to_string(&document).ok()
+    redact_document(&mut document, secrets);
+    yaml::write(&document, max_bytes).ok_or(NotStored::TooLarge)
 }
 
 /// Replaces the secrets in a parsed configuration. Its keys and its structure stay the same.
-pub fn redact_document<'f>(document: &mut Value, fleets: &(impl Iterator<Item = &'f FleetEntry> + Clone)) {
+fn redact_document(document: &mut Value, secrets: &[&SecretRedactor]) {
     replace_values(document, Sensitivity::Unknown, &mut |value, sensitivity| {
         if (sensitivity == Sensitivity::Secret && !value.is_empty()) || value.contains("PRIVATE KEY-----") {
             return Some(REDACTED.into());
         }
-        let redacted = redact_urls(&redact_known_secrets(value, fleets.clone()));
+        let redacted = redact_words(&redact_urls(&secret_redactor::redact(secrets, value)));
         (redacted != value).then_some(redacted)
     });
 }
@@ -58,15 +55,37 @@ fn redact_urls(text: &str) -> String {
     parts.join("://")
 }
 
-/// Redacts all secrets of these fleets in a text.
-pub(super) fn redact_known_secrets<'t, 'f>(
-    text: &'t str,
-    fleets: impl Iterator<Item = &'f FleetEntry>,
-) -> Cow<'t, str> {
-    fleets.fold(Cow::Borrowed(text), |text, fleet| match text {
-        Cow::Borrowed(text) => fleet.redact(text),
-        Cow::Owned(text) => Cow::Owned(fleet.redact(&text).into_owned()),
-    })
+/// Redacts credentials that are a part of a word.
+fn redact_words(text: &str) -> String {
+    let redact = |word: &str| {
+        let trimmed = word.trim_end();
+        redact_word(trimmed).map_or_else(|| word.to_owned(), |redacted| redacted + &word[trimmed.len()..])
+    };
+    text.split_inclusive(char::is_whitespace).map(redact).collect()
+}
+
+/// Handles a token in the path of a URL, `name=value` with the name of a secret, and `user:password@host`.
+fn redact_word(word: &str) -> Option<String> {
+    if let Some((origin, path)) =
+        word.split_once("://").and_then(|(scheme, rest)| Some(word.split_at(scheme.len() + 3 + rest.find('/')?)))
+    {
+        let is_token =
+            |segment: &str| !segment.contains(REDACTED) && !is_ordinary(&segment.replace('-', "")) && segment.len() > 5;
+        let segments: Vec<_> =
+            path.split('/').map(|segment| if is_token(segment) { REDACTED } else { segment }).collect();
+        return Some(origin.to_owned() + &segments.join("/"));
+    }
+    let names_secret = |name: &str| is_secret_key(name) || name.to_ascii_lowercase().ends_with("auth");
+    if let Some((at, _)) = word.match_indices('=').find(|(at, _)| names_secret(last_name(&word[..*at]))) {
+        return Some(format!("{}={REDACTED}", &word[..at]));
+    }
+    let (user, host) = word.rsplit_once('@').filter(|_| !word.contains("://"))?;
+    user.contains(':').then(|| format!("{REDACTED}@{host}"))
+}
+
+/// Returns the name at the end of a text.
+fn last_name(text: &str) -> &str {
+    text.rsplit(['=', ';', ',', '&']).next().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -2,11 +2,12 @@
 
 use proptest::prelude::*;
 
-use super::redact;
+use super::{redact, redact_document};
+use crate::api::agent::NotStored;
 
 /// Redacts a text without any secrets of a fleet.
 fn redacted(text: &str) -> Option<String> {
-    redact(text, &std::iter::empty())
+    redact(text, &[], usize::MAX).ok()
 }
 
 #[test]
@@ -41,7 +42,7 @@ fn redaction_hides_user_info_and_query_of_every_url() {
         ("nats://a:b@one,nats://c:d,e@two", "nats://[redacted]@one,nats://[redacted]@two"),
         ("redis://redis@host", "redis://[redacted]@host"),
         ("get https://host/x?next=https://other&sig=s3cr3t now", "get https://host/x?[redacted] now"),
-        ("^https?://host/(.*?)/me@example", "^https?://host/(.*?)/me@example"),
+        ("^https?://host/(.*?)/me@x", "^https?://host/(.*?)/me@x"),
     ] {
         let text = redacted(&format!("- '{url}'")).unwrap();
         assert_eq!(serde_saphyr::from_str::<Vec<String>>(&text).unwrap(), [expected]);
@@ -160,4 +161,29 @@ fn redaction_time_is_linear_in_the_text_length() {
     }
     let text = format!("a: &a {}\nb:\n{}", "x".repeat(long), "- *a\n".repeat(long));
     assert_eq!(redacted(&text), None, "aliases multiply it to a gigabyte");
+}
+
+#[test]
+fn redacts_secrets_inside_other_values() {
+    for (value, expected) in [
+        ("u:CANARY@tcp(h)/db", "[redacted]@tcp(h)/db"),
+        ("https://h/receiver/v1/http/CANARY4", "https://h/receiver/v1/http/[redacted]"),
+        ("X-Auth=canary", "X-Auth=[redacted]"),
+        ("host=db password=canary port=1", "host=db password=[redacted] port=1"),
+        ("Server=db;Password=canary", "Server=db;Password=[redacted]"),
+        ("admin@example.com", "admin@example.com"),
+    ] {
+        let mut document = serde_json::json!({"setting": value});
+        redact_document(&mut document, &[]);
+        assert_eq!(document["setting"], expected);
+    }
+}
+
+#[test]
+fn text_that_aliases_and_indentation_expand_is_refused_within_bounds() {
+    let leaves = format!("a: &a [{}]\n", ["x"; 20].join(","));
+    let levels = format!("b: &b [{}]\nc: &c [{}]\n", ["*a"; 20].join(","), ["*b"; 10].join(","));
+    let text = format!("{leaves}{levels}d: {}*c{}", "{k: ".repeat(55), "}".repeat(55));
+    let result = crate::fuzz::cost::YAML.check(text.len(), || redact(&text, &[], 256 << 10));
+    assert_eq!(result, Err(NotStored::TooLarge));
 }

@@ -81,7 +81,7 @@ pub(super) fn text(files: &[(&str, &str)]) -> EffectiveConfigText {
 
 /// Returns a text that is unique for each number.
 pub(super) fn draft(number: usize) -> RedactedConfig {
-    RedactedConfig::of(&text(&[("", &format!("number: {number}\n"))]), &fleet(), &std::iter::empty()).expect("a draft")
+    RedactedConfig::of(&text(&[("", &format!("number: {number}\n"))]), &fleet(), &[]).expect("a draft")
 }
 
 pub(super) fn agent(number: usize) -> InstanceUid {

@@ -178,21 +178,21 @@ fn excess_effective_configs_are_rejected_after_the_initial_list() {
 }
 
 #[test]
-fn effective_config_queue_holds_at_most_16_mib() {
+fn one_namespace_fills_nine_tenths_of_the_queue_of_16_mib() {
     let text = super::text(&[("", &format!("a: {}", "x".repeat((256 << 10) - "a: >-\n  \n".len())))]);
-    let draft = RedactedConfig::of(&text, &super::fleet(), &std::iter::empty()).expect("a draft");
+    let draft = RedactedConfig::of(&text, &super::fleet(), &[]).expect("a draft");
     let mut bench = Bench::with([]);
     let mut bytes = 0;
     for number in 0..100 {
         let draft = draft.of_another_fleet(&format!("{number:08x}"));
         let result = bench.queue.submit(draft, agent(number), bench.now);
-        assert_eq!(result == SubmitResult::QueueFull, number >= 64, "{number}: {result:?}");
+        assert_eq!(result == SubmitResult::QueueFull, number >= 58, "{number}: {result:?}");
     }
     while let Ok(draft) = bench.queue.next(bench.now) {
         bytes += draft.size;
         let _ = bench.queue.finish_write(&draft, WriteResult::Done, bench.now);
     }
-    assert_eq!(bytes, 16 << 20);
+    assert_eq!(bytes, 58 * (256 << 10));
     assert_eq!(bench.queue.take_rejected_agents(), [], "the caller asks the others again");
 }
 

@@ -54,7 +54,7 @@ impl Bench {
 
     fn put(&self, number: usize, by: usize) -> SubmitResult {
         let text = text(&[("", &format!("number: {number}\n"))]);
-        self.store.put(agent(by), &text, &fleet(), &std::iter::empty())
+        self.store.put(agent(by), &text, &fleet(), &[])
     }
 
     /// Waits until the store has sent this number of notifications, and returns them.

@@ -7,7 +7,7 @@ use super::{super::secret::*, PREFIX, fleet, fleet_with_secret, text};
 use crate::api::agent::NotStored;
 
 fn drafted(files: &[(&str, &str)]) -> RedactedConfig {
-    RedactedConfig::of(&text(files), &fleet(), &std::iter::empty()).expect("a draft")
+    RedactedConfig::of(&text(files), &fleet(), &[]).expect("a draft")
 }
 
 /// Returns the files in the Secret, by key.
@@ -72,8 +72,7 @@ fn secret_keys_are_valid_and_an_annotation_contains_the_file_names() {
 
 #[test]
 fn oversized_and_non_yaml_configurations_are_not_stored() {
-    let of =
-        |text: &EffectiveConfigText| RedactedConfig::of(text, &fleet(), &std::iter::empty()).map(|draft| draft.size);
+    let of = |text: &EffectiveConfigText| RedactedConfig::of(text, &fleet(), &[]).map(|draft| draft.size);
     let body = |size: usize| "a: ".to_owned() + &"x".repeat(size - "a: ".len());
     assert!(of(&text(&[("a", &body(200 << 10)), ("b", &body(56 << 10))])).is_ok());
     assert_eq!(of(&text(&[("a", &body(200 << 10)), ("b", &body((56 << 10) + 1))])), Err(NotStored::TooLarge));
@@ -96,7 +95,7 @@ fn effective_config_secret_contains_no_secrets_of_the_fleet() {
         ("canary-in-a-secret", "a: canary-in-a-secret\nexporters: [x, 'canary-in-a-secret']\n# canary-in-a-secret\n"),
         ("b", "a: \"canary \\\"quoted\\\"\"\nb: 'canary\n  \"quoted\"'\nc: >\n  canary\n  \"quoted\"\n"),
     ]);
-    let draft = RedactedConfig::of(&reported, &fleet, &std::iter::once(&fleet)).expect("a draft");
+    let draft = RedactedConfig::of(&reported, &fleet, &fleet.redactors().collect::<Vec<_>>()).expect("a draft");
     let everything = serde_json::to_string(&shown(&draft.secret)).expect("JSON")
         + &serde_json::to_string(&draft.secret.metadata).expect("JSON");
     assert!(!everything.contains("canary"), "{everything}");

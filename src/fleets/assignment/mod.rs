@@ -5,8 +5,8 @@ use std::{cmp::Reverse, sync::Arc};
 use opamp::{InstanceUid, offers::Offer, reports::Attributes};
 
 use super::{
-    fleet::{EnrollingClient, FleetEntry, Offering, Policy},
-    offers::remote_config::OfferError,
+    fleet::{EnrollingClient, FleetEntry, Offering, Policy, Revisions},
+    offers::remote_config::{AgentFiles, LoadedRevision, OfferError},
     partition::Threshold,
 };
 use crate::{fleets::offers::connection_settings::MemberConnectionSettings, revisions::revision::RevisionHash};
@@ -33,6 +33,11 @@ pub struct AssignmentInput<'a> {
     pub namespace: Option<&'a str>,
 }
 
+/// Provides the files of a revision for an agent with these attributes, or `None` if they are not rendered yet.
+pub trait FilesSource: FnOnce(&LoadedRevision, &Attributes) -> Option<Arc<AgentFiles>> {}
+
+impl<F: FnOnce(&LoadedRevision, &Attributes) -> Option<Arc<AgentFiles>>> FilesSource for F {}
+
 /// The fleet of an agent and the resulting offer.
 #[derive(Clone, Debug)]
 pub enum Assignment {
@@ -58,7 +63,7 @@ pub enum UnmatchedReason {
 pub enum AssignmentOutcome {
     /// The fleet has no revision for the agent yet.
     NoRevision,
-    /// This replica has not read the fleet's revision yet. The offer is unknown until then.
+    /// This replica has not read the fleet's revision yet, or has not rendered it. The offer is unknown until then.
     NotLoaded,
     /// The offer of the agent's revision. It is empty if the revision has no files for the agent.
     Offered {
@@ -151,59 +156,71 @@ impl FleetSnapshot {
     /// considered. Among those that select its attributes, a fleet in the namespace of its Agent object wins, so that
     /// the agent stays there. Then the highest priority decides, then age (oldest first), then namespace and name.
     #[must_use]
-    pub fn assign(&self, input: &AssignmentInput<'_>) -> Assignment {
-        let mut admitting = self.fleets.iter().filter(|fleet| fleet.admits(input.client, &self.policy)).peekable();
-        if admitting.peek().is_none() {
-            return Assignment::Unmatched(UnmatchedReason::NotAdmitted);
+    pub fn assign(&self, input: &AssignmentInput<'_>, files: impl FilesSource) -> Assignment {
+        match self.select(input) {
+            Ok((fleet, attributes)) => {
+                Assignment::Matched(Arc::clone(fleet), self.outcome(fleet, input, attributes, files))
+            }
+            Err(reason) => Assignment::Unmatched(reason),
         }
-        let Some(attributes) = input.attributes else {
-            return Assignment::Unmatched(UnmatchedReason::DescriptionMissing);
-        };
+    }
+
+    /// Returns the fleet of an agent, as [`Self::assign`] chooses it, and the attributes that it selects.
+    pub fn select<'a>(
+        &self,
+        input: &AssignmentInput<'a>,
+    ) -> Result<(&Arc<FleetEntry>, &'a Attributes), UnmatchedReason> {
+        let mut admitting = self.fleets.iter().filter(|fleet| fleet.admits(input.client, &self.policy)).peekable();
+        admitting.peek().ok_or(UnmatchedReason::NotAdmitted)?;
+        let attributes = input.attributes.ok_or(UnmatchedReason::DescriptionMissing)?;
         let mut elsewhere = None;
         for fleet in admitting.filter(|fleet| fleet.selects(attributes)) {
             if input.namespace.is_none_or(|namespace| namespace == fleet.namespace) {
-                return self.assign_to(fleet, input, attributes);
+                return Ok((fleet, attributes));
             }
             elsewhere = elsewhere.or(Some(fleet));
         }
-        match elsewhere {
-            Some(fleet) => self.assign_to(fleet, input, attributes),
-            None => Assignment::Unmatched(UnmatchedReason::NoFleetSelects),
-        }
+        Ok((elsewhere.ok_or(UnmatchedReason::NoFleetSelects)?, attributes))
     }
 
-    fn assign_to(&self, fleet: &Arc<FleetEntry>, input: &AssignmentInput<'_>, attributes: &Attributes) -> Assignment {
-        Assignment::Matched(Arc::clone(fleet), self.outcome(fleet, input, attributes))
+    /// Returns the revision whose files [`Self::assign`] needs for an agent.
+    #[must_use]
+    pub fn revision_for(&self, input: &AssignmentInput<'_>) -> Option<&Arc<LoadedRevision>> {
+        let (fleet, attributes) = self.select(input).ok()?;
+        let Offering::Revisions(revisions) = &fleet.offering else { return None };
+        revision_of(revisions, fleet, input, attributes)
     }
 
-    fn outcome(&self, fleet: &FleetEntry, input: &AssignmentInput<'_>, attributes: &Attributes) -> AssignmentOutcome {
+    fn outcome(
+        &self,
+        fleet: &FleetEntry,
+        input: &AssignmentInput<'_>,
+        attributes: &Attributes,
+        files: impl FilesSource,
+    ) -> AssignmentOutcome {
         let revisions = match &fleet.offering {
             Offering::NoRevision => return AssignmentOutcome::NoRevision,
             Offering::NotLoaded => return AssignmentOutcome::NotLoaded,
             Offering::Revisions(revisions) => revisions,
         };
-        let uid = &input.uid;
-        // Without an object, the leader cannot see whether the update fails on the agent.
-        let loaded = if input.namespace.is_none() && revisions.threshold != Threshold::All {
-            revisions.current.as_ref()
-        } else {
-            revisions.for_agent(uid, |key| attributes.get(key), &fleet.uid, |revision| revision.hash().short())
+        let Some(loaded) = revision_of(revisions, fleet, input, attributes) else {
+            return AssignmentOutcome::NoRevision;
         };
-        let Some(loaded) = loaded else { return AssignmentOutcome::NoRevision };
+        let Some(files) = files(loaded, attributes) else { return AssignmentOutcome::NotLoaded };
         let (revision, epoch) = (loaded.hash(), revisions.epoch);
         let connection = loaded.settings().map(|settings| MemberConnectionSettings {
             settings: Arc::clone(settings),
             credentials: fleet.credentials.clone(),
             secrets: self.policy.secrets,
         });
-        match loaded.offer(uid, attributes, self.policy.secrets) {
+        match files.offer.clone() {
             Ok(remote_config) => AssignmentOutcome::Offered {
                 revision,
                 epoch,
                 offer: Offer { remote_config, ..Offer::default() },
                 connection,
             },
-            Err(error @ OfferError::Template(_)) => {
+            Err(error @ (OfferError::Template(_) | OfferError::OverBudget(_))) => {
                 AssignmentOutcome::TemplateFailed { revision, epoch, message: error.to_string(), connection }
             }
             Err(error @ (OfferError::FileNameClash(_) | OfferError::SecretsNeedTls(_))) => {
@@ -211,6 +228,19 @@ impl FleetSnapshot {
             }
         }
     }
+}
+
+fn revision_of<'r>(
+    revisions: &'r Revisions,
+    fleet: &FleetEntry,
+    input: &AssignmentInput<'_>,
+    attributes: &Attributes,
+) -> Option<&'r Arc<LoadedRevision>> {
+    // Without an object, the leader cannot see whether the update fails on the agent.
+    if input.namespace.is_none() && revisions.threshold != Threshold::All {
+        return revisions.current.as_ref();
+    }
+    revisions.for_agent(&input.uid, |key| attributes.get(key), &fleet.uid, |revision| revision.hash().short())
 }
 
 fn precedence(fleet: &FleetEntry) -> (Reverse<i32>, jiff::Timestamp, &str, &str) {

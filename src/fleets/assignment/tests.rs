@@ -75,7 +75,7 @@ fn fleet_of(
     attributes: Option<&Attributes>,
     home: Option<&str>,
 ) -> Result<String, UnmatchedReason> {
-    match snapshot.assign(&input(attributes, home)) {
+    match assigned(snapshot, &input(attributes, home)) {
         Assignment::Unmatched(reason) => Err(reason),
         Assignment::Matched(fleet, _) => Ok(format!("{}/{}", fleet.namespace, fleet.name)),
     }
@@ -182,7 +182,7 @@ fn offering(
 
 fn outcome(offering: Offering) -> AssignmentOutcome {
     let snapshot = snapshot(vec![FleetEntry { offering, ..fleet("one", "a") }]);
-    match snapshot.assign(&input(Some(&linux()), None)) {
+    match assigned(&snapshot, &input(Some(&linux()), None)) {
         Assignment::Unmatched(reason) => panic!("{reason:?}"),
         Assignment::Matched(_, outcome) => outcome,
     }
@@ -229,7 +229,7 @@ fn remote_config_errors_do_not_block_connection_settings() {
         let credentials = Some(Arc::new(Credentials::new("uid", &values)));
         let offering = offering(Some(&loaded), None, Threshold::All);
         let fleet = FleetEntry { offering, credentials: credentials.clone(), ..fleet("one", "a") };
-        let connection = match snapshot(vec![fleet]).assign(&input(Some(&linux()), None)) {
+        let connection = match assigned(&snapshot(vec![fleet]), &input(Some(&linux()), None)) {
             Assignment::Matched(
                 _,
                 AssignmentOutcome::Offered { connection, .. }
@@ -273,4 +273,11 @@ proptest! {
         prop_assert!(at(low) != Some(update.hash()) || at(high) == Some(update.hash()));
         prop_assert_eq!(at(Threshold::All), Some(update.hash()));
     }
+}
+
+fn assigned(fleets: &FleetSnapshot, input: &AssignmentInput<'_>) -> Assignment {
+    let account = opamp::memory::MemoryAccount::unlimited();
+    fleets.assign(input, |revision: &LoadedRevision, attributes: &Attributes| {
+        Some(revision.files(&input.uid, attributes, fleets.policy().secrets, &account))
+    })
 }

@@ -191,15 +191,9 @@ impl FleetStore {
 }
 
 impl StoredFleet {
-    /// Reads a fleet. If it is invalid, logs a warning and returns `None`, so that the last valid version stays in use.
+    /// Reads a fleet. Returns `None` if it is unreadable, so that the last readable version stays in use.
     fn decode(fleet: GuardedFleet) -> Option<Self> {
-        let ObjectKey { namespace, name } = ObjectKey::of(&fleet);
-        let fleet = fleet.0.inspect_err(|invalid| {
-            let error = &invalid.error;
-            tracing::warn!(namespace, fleet = name, error, "cannot decode AgentFleet; keeping the last valid version");
-        });
-        let mut fleet = fleet.ok()?;
-        fleet.metadata.managed_fields = None;
+        let fleet = fleet.0.ok()?;
         Some(Self {
             entry: Arc::new(FleetEntry::new(&fleet, Offering::NotLoaded)?),
             referenced: RevisionReferences::of(fleet.status.as_ref()),

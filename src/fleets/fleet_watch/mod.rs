@@ -11,9 +11,15 @@ use arc_swap::ArcSwap;
 use futures::{StreamExt, stream::FuturesUnordered};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
+use opamp::{
+    memory::{MemoryAccount, OverBudget, decoded_json_bytes},
+    shares::ShareKey,
+};
+use opamp_server::work::{Concurrency, FairQueue};
+use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use tokio::{
-    sync::{Semaphore, mpsc, watch},
+    sync::{mpsc, watch},
     task::spawn_blocking,
     time::timeout,
 };
@@ -22,23 +28,30 @@ use tokio_util::sync::CancellationToken;
 use super::{
     assignment::FleetSnapshot,
     fleet::{FleetEntry, Policy},
-    fleet_store::{FleetStore, GuardedFleet, RevisionKey, RevisionMismatch},
+    fleet_store::{FleetStore, RevisionKey, RevisionMismatch},
     offers::remote_config::LoadedRevision,
 };
 use crate::{
     api::agent_fleet::AgentFleet,
-    kubernetes::{ObjectKey, RequestError, Scope, WatchBackoff, WatchClient, watch_config},
-    revisions::{credentials::CREDENTIALS_TYPE, revision::Revision, revision_secret::RevisionError},
+    kubernetes::{Kept, ObjectKey, RequestError, Scope, WatchBackoff, WatchClient, watch_config},
+    revisions::{
+        credentials::CREDENTIALS_TYPE,
+        revision::{Revision, RevisionHash},
+        revision_secret::{RevisionError, canonical_form},
+    },
 };
 
-/// Maximum number of concurrent reads of revisions. This starts a replica quickly and leaves capacity for status
-/// updates.
-const MAX_CONCURRENT_READS: usize = 8;
+/// How many revisions are read at the same time. This starts a replica quickly, and leaves capacity for status updates
+/// and for other namespaces.
+const READ_CONCURRENCY: Concurrency = Concurrency { client: 4, namespace: 4, total: 8 };
 /// Number of fast attempts to read a revision, at most about a second apart. They are enough for a Secret that is being
 /// recreated, or an API server that is about to return.
 const QUICK_ATTEMPTS: u32 = 20;
 /// The pause between later attempts, so that a permanently missing Secret does not keep the API server busy.
 const SLOW_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The pause after a revision did not fit into the memory.
+const OVER_BUDGET_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Timeout for one read.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of events that are processed before a new snapshot is published.
@@ -56,6 +69,10 @@ pub struct FleetCache {
     generation: watch::Sender<u64>,
     synced: watch::Sender<bool>,
     refresh_requests: mpsc::Sender<ObjectKey>,
+    /// The missing revisions that did not fit into the memory.
+    over_budget: Mutex<BTreeSet<RevisionKey>>,
+    /// The turns in which this replica compiles and loads revisions.
+    pub heavy_work: FairQueue,
 }
 
 impl FleetCache {
@@ -64,7 +81,11 @@ impl FleetCache {
         let snapshot = ArcSwap::from_pointee(FleetSnapshot::new(Vec::new(), policy.clone(), 0));
         let (generation, synced) = (watch::Sender::new(0), watch::Sender::new(false));
         let objects = watch::Sender::default();
-        (Arc::new(Self { snapshot, objects, policy, generation, synced, refresh_requests }), receiver)
+        let (over_budget, heavy_work) = (Mutex::default(), FairQueue::new(Concurrency::HEAVY));
+        (
+            Arc::new(Self { snapshot, objects, policy, generation, synced, refresh_requests, over_budget, heavy_work }),
+            receiver,
+        )
     }
 
     /// Creates a cache of these fleets that is not updated from the API server.
@@ -109,6 +130,12 @@ impl FleetCache {
         }
     }
 
+    /// Returns whether a revision of this fleet does not fit into the memory of this replica.
+    #[must_use]
+    pub fn is_over_budget(&self, fleet: &ObjectKey) -> bool {
+        self.over_budget.lock().iter().any(|revision| revision.fleet == *fleet)
+    }
+
     /// Replaces the snapshot and notifies all receivers.
     pub fn publish(&self, fleets: Vec<Arc<FleetEntry>>) {
         let generation = *self.generation.borrow() + 1;
@@ -147,6 +174,8 @@ enum ReadError {
     Revision(#[from] RevisionError),
     #[error(transparent)]
     Mismatch(#[from] RevisionMismatch),
+    #[error("the revision does not fit into its namespace: {0}")]
+    OverBudget(#[from] OverBudget),
 }
 
 /// Returns the delay before the next attempt to read a revision.
@@ -165,7 +194,7 @@ pub struct FleetWatcher {
     refresh_requests: mpsc::Receiver<ObjectKey>,
     metrics: FleetMetrics,
     store: FleetStore,
-    permits: Arc<Semaphore>,
+    read_turns: FairQueue,
     /// Revisions that are being read or waiting for a retry.
     reading: BTreeSet<RevisionKey>,
     /// The number of failed reads of each missing revision. Such revisions do not delay readiness.
@@ -185,7 +214,7 @@ impl FleetWatcher {
             refresh_requests,
             metrics,
             store,
-            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
+            read_turns: FairQueue::new(READ_CONCURRENCY),
             reading: BTreeSet::new(),
             failures: BTreeMap::new(),
         };
@@ -196,11 +225,13 @@ impl FleetWatcher {
     pub async fn run(mut self, stop: CancellationToken) {
         // Credentials are watched with their data. A field selector for their type excludes all other Secrets.
         let of_type = watch_config().fields(&format!("type={CREDENTIALS_TYPE}"));
-        let mut credentials =
-            self.watches.watch_scope::<Secret>(&self.scope, &of_type).ready_chunks(MAX_EVENTS_PER_SNAPSHOT);
+        let mut credentials = self
+            .watches
+            .watch_scope::<Secret>(&self.scope, &of_type, Kept::Content("credentials"))
+            .ready_chunks(MAX_EVENTS_PER_SNAPSHOT);
         let mut events = self
             .watches
-            .watch_scope::<GuardedFleet>(&self.scope, &watch_config())
+            .watch_guarded::<AgentFleet>(&self.scope, &watch_config(), Kept::Content("fleets"))
             .ready_chunks(MAX_EVENTS_PER_SNAPSHOT);
         let mut reads = FuturesUnordered::new();
         let mut fleets = FuturesUnordered::new();
@@ -238,12 +269,16 @@ impl FleetWatcher {
     /// Reads a revision. Waits first if a previous attempt failed.
     fn read(&self, key: RevisionKey) -> impl Future<Output = (RevisionKey, ReadResult)> + Send + use<> {
         let secrets = Api::<Secret>::namespaced(self.watches.client().clone(), &key.fleet.namespace);
-        let permits = Arc::clone(&self.permits);
-        let delay = self.failures.get(&key).map_or(Duration::ZERO, |failures| retry_delay(*failures));
+        let (reads, loads) = (self.read_turns.clone(), self.handle.heavy_work.clone());
+        let account = self.watches.budget().account(ShareKey::of("revisions", Some(&key.fleet.namespace)));
+        let mut delay = self.failures.get(&key).map_or(Duration::ZERO, |failures| retry_delay(*failures));
+        if self.handle.over_budget.lock().contains(&key) {
+            delay = OVER_BUDGET_RETRY_DELAY;
+        }
         async move {
             tokio::time::sleep(delay).await;
-            let _permit = permits.acquire().await;
-            let result = read_revision(&secrets, &key.secret_name()).await;
+            let _turn = reads.turn(account.key()).await;
+            let result = read_revision(&secrets, &key, account, &loads).await;
             (key, result)
         }
     }
@@ -255,6 +290,9 @@ impl FleetWatcher {
         match result.and_then(|revision| Ok(self.store.insert_revision(key, revision)?)) {
             Ok(()) => tracing::info!(namespace, fleet, revision = key.short_hash, "revision loaded"),
             Err(error) => {
+                if matches!(error, ReadError::OverBudget(_)) {
+                    self.handle.over_budget.lock().insert(key.clone());
+                }
                 let failures = self.failures.entry(key.clone()).or_default();
                 *failures += 1;
                 if *failures == 1 {
@@ -278,6 +316,7 @@ impl FleetWatcher {
         }
         let missing = self.store.missing();
         self.failures.retain(|key, _| missing.contains(key));
+        self.handle.over_budget.lock().retain(|key| missing.contains(key));
         self.metrics.revisions_missing.set(i64::try_from(missing.len()).unwrap_or(i64::MAX));
         if !*self.handle.synced.borrow() && self.store.is_complete() && missing.len() == self.failures.len() {
             tracing::info!(fleets = self.handle.load().iter().count(), "all fleets are loaded");
@@ -286,12 +325,30 @@ impl FleetWatcher {
     }
 }
 
-async fn read_revision(secrets: &Api<Secret>, name: &str) -> ReadResult {
-    let secret = timeout(READ_TIMEOUT, secrets.get(name)).await.map_err(|_| RequestError::NoAnswer)?;
-    let secret = secret.map_err(RequestError::from)?;
+async fn read_revision(
+    secrets: &Api<Secret>,
+    key: &RevisionKey,
+    account: MemoryAccount,
+    loads: &FairQueue,
+) -> ReadResult {
+    let secret = timeout(READ_TIMEOUT, secrets.get(&key.secret_name())).await.map_err(|_| RequestError::NoAnswer)?;
+    let (secret, short_hash) = (secret.map_err(RequestError::from)?, key.short_hash.clone());
+    let _turn = loads.turn(account.key()).await;
     // A large revision would block the sessions that run on this thread.
-    let load = move || Revision::from_secret(&secret).map(|(hash, revision)| LoadedRevision::new(hash, revision));
-    Ok(Arc::new(spawn_blocking(load).await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)))?))
+    let load = spawn_blocking(move || load_revision(&secret, &short_hash, &account));
+    load.await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)))
+}
+
+/// Checks the hash and reserves the memory before it parses anything, because tenants can replace the Secret.
+fn load_revision(secret: &Secret, short_hash: &str, account: &MemoryAccount) -> ReadResult {
+    let canonical = canonical_form(secret)?;
+    let reservation = account.reserve(decoded_json_bytes(&canonical))?;
+    let hash = RevisionHash::of(&canonical);
+    if hash.short() != short_hash {
+        return Err(RevisionMismatch.into());
+    }
+    let revision = Revision::from_canonical(&canonical).map_err(RevisionError::from)?;
+    Ok(Arc::new(LoadedRevision::load(hash, revision, reservation)?))
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ impl ApiServer {
             }
         }));
         let config = Config::new(address.parse().unwrap());
-        (server, WatchClient::new(&config).unwrap(), shutdown)
+        (server, WatchClient::new(&config, opamp::memory::MemoryBudget::unlimited(), "replica").unwrap(), shutdown)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

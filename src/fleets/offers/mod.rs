@@ -4,3 +4,5 @@ mod cache;
 pub mod connection_settings;
 pub mod packages;
 pub mod remote_config;
+
+pub use cache::SharedOffers;

@@ -15,7 +15,7 @@ use super::{
     lease_lock::LeaseLock,
     replica_liveness::ReplicaLiveness,
 };
-use crate::kubernetes::{WatchClient, watch_config};
+use crate::kubernetes::{Kept, WatchClient, watch::or_empty, watch_config};
 
 /// Label of the Leases that are heartbeats of replicas. Its value is [`ROLE_REPLICA`].
 const ROLE_LABEL: &str = "opamp.dev/lease";
@@ -84,7 +84,7 @@ pub async fn replica_annotation(leases: &Api<Lease>, replica: &str, key: &str) -
 /// Records the heartbeats of all replicas until the future is dropped. `namespace` is the operator's namespace.
 pub async fn watch_replicas(liveness: &Mutex<ReplicaLiveness>, watches: &WatchClient, namespace: &str) {
     let config = watch_config().labels(&format!("{ROLE_LABEL}={ROLE_REPLICA}"));
-    let mut events = watches.watch(Api::namespaced(watches.client().clone(), namespace), config);
+    let mut events = watches.watch::<Lease>(Some(namespace), config, Kept::Summary).map(|event| event.map(or_empty));
     while let Some(event) = events.next().await {
         match event {
             Some(event) => liveness.lock().apply(event, Instant::now().into_std()),

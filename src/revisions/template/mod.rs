@@ -1,20 +1,33 @@
-//! Jinja templates for files. They are compiled once and rendered for each agent, with limits on work and output.
+//! Templates for files, in a subset of Jinja. They are compiled once and rendered for each agent.
+//!
+//! A template is not a program: it has no loops, variables or calls, so rendering runs each instruction at most once.
+//! [`subset`] rejects everything else before the parser runs.
+
+mod subset;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    sync::Arc,
 };
 
-use minijinja::{AutoEscape, Environment, ErrorKind, UndefinedBehavior, Value, syntax::SyntaxConfig};
+use minijinja::{
+    AutoEscape, Environment, ErrorKind, UndefinedBehavior, Value,
+    syntax::SyntaxConfig,
+    value::{Enumerator, Object},
+};
 use opamp::{InstanceUid, reports::Attributes};
 
 use super::yaml::Quoting;
 
-/// Fuel for rendering a template once. One unit pays for one instruction, or for 64 bytes of intermediate text, so this
-/// also limits memory to 16 MB.
-const FUEL: u64 = 250_000;
-/// Maximum size of a rendered file in bytes. A ConfigMap or Secret has the same limit.
+/// Fuel for rendering a template once. One unit pays for one instruction, or for 64 bytes that an instruction reads or
+/// writes. Filters such as `replace` can multiply the size of a text, and this limits all texts together to 6.4 MB.
+const FUEL: u64 = 100_000;
+/// Maximum size of all rendered files of one agent in bytes. A ConfigMap or Secret has the same limit.
 pub const MAX_RENDERED: usize = 1 << 20;
+
+/// The memory for the instruction of one token, with its location.
+const BYTES_PER_TOKEN: usize = 80;
 
 /// Error returned when a template does not compile or cannot be rendered. Contains the fault and, if known, its line.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -25,6 +38,7 @@ pub struct TemplateError(String);
 pub struct Template {
     environment: Environment<'static>,
     quoting: Quoting,
+    memory_bytes: usize,
 }
 
 impl fmt::Debug for Template {
@@ -40,15 +54,22 @@ const NAME: &str = "file";
 impl Template {
     /// Compiles a template. `quoting` determines whether errors may quote the source, now and during rendering.
     pub fn compile(source: &str, quoting: Quoting) -> Result<Self, TemplateError> {
+        let syntax = SyntaxConfig::builder().keep_trailing_newline(true).build();
+        let syntax = syntax.map_err(|error| describe(&error, quoting))?;
+        let tokens = subset::check(source, syntax.clone(), quoting)?;
         let mut environment = Environment::new();
         environment.set_undefined_behavior(UndefinedBehavior::Strict);
         environment.set_auto_escape_callback(|_| AutoEscape::None);
         environment.set_fuel(Some(FUEL));
-        if let Ok(syntax) = SyntaxConfig::builder().keep_trailing_newline(true).build() {
-            environment.set_syntax(syntax);
-        }
+        environment.set_syntax(syntax);
         environment.add_template_owned(NAME, source.to_owned()).map_err(|error| describe(&error, quoting))?;
-        Ok(Self { environment, quoting })
+        Ok(Self { environment, quoting, memory_bytes: 2 * source.len() + BYTES_PER_TOKEN * tokens })
+    }
+
+    /// Returns the memory of the compiled template in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 
     /// Renders the file for one agent. `quoting` determines whether errors may quote the `values`.
@@ -82,7 +103,36 @@ impl Template {
 pub fn agent_value(uid: &InstanceUid, attributes: &Attributes) -> Value {
     let merged: BTreeMap<String, String> =
         attributes.non_identifying.to_map().into_iter().chain(attributes.identifying.to_map()).collect();
-    Value::from(BTreeMap::from([("uid", Value::from(uid.to_string())), ("attributes", Value::from(merged))]))
+    let uid = ("uid".into(), Value::from(uid.to_string()));
+    Value::from_object(Fields(BTreeMap::from([uid, ("attributes".into(), texts_value(merged))])))
+}
+
+/// Returns a template variable with these texts as its fields, such as `values`.
+#[must_use]
+pub fn texts_value(texts: impl IntoIterator<Item = (String, String)>) -> Value {
+    Value::from_object(Fields(texts.into_iter().map(|(name, text)| (name, Value::from(text))).collect()))
+}
+
+/// A map that does not turn into a text, except through `tojson`. Other filters would pay no fuel for that work.
+#[derive(Debug)]
+struct Fields(BTreeMap<String, Value>);
+
+impl Object for Fields {
+    fn get_value(self: &Arc<Self>, name: &Value) -> Option<Value> {
+        self.0.get(name.as_str()?).cloned()
+    }
+
+    fn enumerate(self: &Arc<Self>) -> Enumerator {
+        Enumerator::Values(self.0.keys().map(Value::from).collect())
+    }
+
+    fn enumerator_len(self: &Arc<Self>) -> Option<usize> {
+        Some(self.0.len())
+    }
+
+    fn render(self: &Arc<Self>, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("<map>")
+    }
 }
 
 /// Converts an error of the template engine. Its details may quote the failed expression, so they are omitted if
@@ -108,13 +158,13 @@ fn describe(error: &minijinja::Error, quoting: Quoting) -> TemplateError {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use std::thread;
 
-    use opamp::reports::AttributeMap;
+    use opamp::{reports::AttributeMap, text::truncate};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::revisions::yaml;
+    use crate::{fuzz::cost, revisions::yaml};
 
     fn agent() -> Value {
         let attributes = Attributes {
@@ -133,7 +183,7 @@ mod tests {
 
     #[test]
     fn own_telemetry_sample_renders_without_environment_attributes() {
-        let sample = include_str!("../../config/samples/30-own-telemetry.yaml");
+        let sample = include_str!("../../../config/samples/30-own-telemetry.yaml");
         let rendered = render(sample).unwrap();
         for line in ["level: info", r#"host.name: "web-1""#, r#"deployment.environment: "unknown""#] {
             assert!(rendered.contains(line), "{rendered}");
@@ -148,7 +198,14 @@ mod tests {
             ("{{ agent.uid }}", "01010101-0101-0101-0101-010101010101"),
             ("{{ agent.attributes['os.type'] | default('linux') }}", "linux"),
             ("{% if agent.attributes['os.type'] is defined %}a{% else %}b{% endif %}", "b"),
-            ("{% for key in agent.attributes %}{{ key }};{% endfor %}", "host.name;service.name;"),
+            ("{% raw %}{{ .Go }} {% for %}{% endraw %}{# note #}", "{{ .Go }} {% for %}"),
+            (
+                "{% if 'host.name' not in agent.attributes %}a{% elif agent.uid in ['x', 'y'] %}b{% else %}c{% endif %}",
+                "c",
+            ),
+            ("{{ 'a' if not (false or agent.uid is not startingwith('01')) else 'b' }}", "a"),
+            ("{{ (' A$b\n' | trim | replace('$', '$$') | lower ~ 'c' | upper) | tojson }}", "\"a$$bC\""),
+            ("{{ 'a\nb' | indent(2) }}", "a\n  b"),
             ("<{{ '<&>' }}>\r\n", "<<&>>\r\n"),
         ] {
             assert_eq!(render(source).as_deref(), Ok(expected), "{source}");
@@ -167,9 +224,28 @@ mod tests {
             ("undefined variable", "\n\n{{ nothing }}", 3, "undefined value: `nothing` is"),
             ("syntax", "a\n{{ agent. }}", 2, "syntax error"),
             ("unclosed block", "{% if true %}\na", 1, "syntax error"),
-            ("include", "\n{% include 'file' %}", 2, "syntax error"),
-            ("macro", "{% macro a() %}{% endmacro %}", 1, "syntax error"),
-            ("unknown filter", "{{ 1 | nothing }}", 1, "unknown filter"),
+            (
+                "include",
+                "\n{% include 'file' %}",
+                2,
+                "the statement include is not allowed; templates can use values, ",
+            ),
+            ("loop", "{% for a in values %}{% endfor %}", 1, "the statement for is not allowed"),
+            ("variable", "{% set a = 1 %}", 1, "the statement set is not allowed"),
+            ("other filter", "{{ 1 | pprint }}", 1, "the filter pprint is not allowed"),
+            ("dotted filter", "{{ 1 | trim.x }}", 1, "unknown filter"),
+            ("other test", "{{ 1 is not odd }}", 1, "the test odd is not allowed"),
+            ("function", "{{ range(9) }}", 1, "a call is not allowed"),
+            ("method", "{{ agent.trim() }}", 1, "a call is not allowed"),
+            ("call of a result", "{{ (range)(9) }}", 1, "a call is not allowed"),
+            ("arguments", "{{ 1 | tojson(3000000000) }}", 1, "an argument of tojson is not allowed"),
+            (
+                "list of values",
+                "{{ [agent] }}",
+                1,
+                "a list, and the arguments of all filters and tests but default, must",
+            ),
+            ("arithmetic", "{{ 'a' * 9 }}", 1, "the operator `*` is not allowed"),
         ] {
             let error = render(source).unwrap_err();
             assert!(error.to_string().starts_with(&format!("line {line}: {fault}")), "{case}: {error}");
@@ -179,7 +255,7 @@ mod tests {
     #[test]
     fn compiled_template_lists_the_values_it_uses() {
         let source = "{{ values.a }}{% if agent.uid == values.b.c %}{{ values.d | default('x') }}{% endif %}\
-                      {% set values = {} %}{{ values.e }}{{ agent.values }}";
+                      {{ agent.values }}";
         let names = Template::compile(source, Quoting::Allowed).unwrap().value_names();
         assert_eq!(names.into_iter().collect::<Vec<_>>(), ["a", "b", "d"]);
     }
@@ -212,31 +288,90 @@ mod tests {
         }
     }
 
+    /// Compiles and renders with a value of 900 kB. The stack is that of the runtime's threads.
+    fn render_within_bounds(source: String) -> Result<String, TemplateError> {
+        let render = move || {
+            let values = texts_value([("large".into(), "a\n".repeat(450_000))]);
+            cost::TEMPLATE.check(source.len(), || {
+                let template = Template::compile(&source, Quoting::Allowed)?;
+                assert!(template.value_names().len() <= source.len());
+                template.render(&agent(), &values, Quoting::Allowed)
+            })
+        };
+        thread::Builder::new().stack_size(2 << 20).spawn(render).unwrap().join().unwrap()
+    }
+
     #[test]
-    fn stops_expensive_templates_quickly() {
-        let doubling = "{% set a = a ~ a %}".repeat(60);
-        for (case, source) in [
-            ("loops", "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}".to_owned()),
-            ("doubling", format!("{{% set a = 'aaaaaaaa' %}}{doubling}{{{{ a }}}}")),
-            ("repetition", "{{ 'a' * 99999999 }}".to_owned()),
-            ("output", "{% for a in range(20000) %}{{ 'a' * 100 }}{% endfor %}".to_owned()),
-            ("nesting", "(".repeat(100_000)),
-            ("nested expression", format!("{{{{ {}1{} }}}}", "(".repeat(10_000), ")".repeat(10_000))),
-            ("nested blocks", "{% if true %}".repeat(10_000)),
+    fn refuses_templates_that_are_too_deep_or_too_long_for_the_parser() {
+        for (source, fault) in [
+            (format!("{{{{ {}a }}}}", "-".repeat(200_000)), "the operator `-` is not allowed"),
+            (format!("{{{{ {}a }}}}", "not ".repeat(200_000)), "a tag has more than"),
+            (format!("{{{{ a{} }}}}", ".b".repeat(200_000)), "a tag has more than"),
+            (format!("{{{{ a{} }}}}", "|trim".repeat(100_000)), "a tag has more than"),
+            (format!("{{{{ {}1{} }}}}", "(".repeat(60), ")".repeat(60)), "more than 8 brackets are open"),
+            ("{% if true %}".repeat(10_000), "more than 64 branches"),
+            (format!("{{% if a %}}{}{{% endif %}}", "{% elif a %}".repeat(10_000)), "more than 64 branches"),
+            ("{{ 1 }}".repeat(100_000), "the template has more than"),
         ] {
-            let begun = Instant::now();
-            let result = render(&source);
-            assert!(begun.elapsed() < Duration::from_secs(5), "{case}: {:?}", begun.elapsed());
-            assert!(result.is_err() || case == "nesting", "{case}");
+            let error = render_within_bounds(source).unwrap_err().to_string();
+            assert!(error.contains(fault), "expected {fault}: {error}");
+        }
+    }
+
+    #[test]
+    fn renders_the_deepest_template_that_the_limits_allow() {
+        let expression = format!("{}{}true{}", "(".repeat(8), "not ".repeat(110), ")".repeat(8));
+        let source = format!("{}{{{{ {expression} }}}}{}", "{% if true %}".repeat(64), "{% endif %}".repeat(64));
+        assert_eq!(render_within_bounds(source).unwrap().to_lowercase(), "true");
+    }
+
+    #[test]
+    fn stops_templates_that_multiply_a_text() {
+        for source in [
+            "{{ values.large }}".repeat(2_000),
+            "{{ values | tojson }}".repeat(2_000),
+            format!("{{{{ values.large | replace('', '{}') }}}}", "a".repeat(100_000)),
+            format!("{{{{ 'a'{} }}}}", " | replace('a', 'aaaaaaaa')".repeat(15)),
+            format!("{{{{ '\"'{} }}}}", " | tojson".repeat(60)),
+            "{{ values.large | indent(3000000000) }}".into(),
+            "{{ values.large | indent(100) }}".into(),
+            format!("{{{{ [{}] | upper }}}}", "values.large, ".repeat(30)),
+            "{% if values.large | trim %}{% endif %}".repeat(1_000),
+            "{% if 'ab' in values.large %}{% endif %}".repeat(1_000),
+        ] {
+            assert!(render_within_bounds(source.clone()).is_err(), "{}", truncate(&source, 60));
+        }
+    }
+
+    #[test]
+    fn large_values_cost_little_wherever_a_template_uses_them() {
+        for operand in ["values", "values.large", "(values.large, 1)", "[values.large]", "agent"] {
+            for expression in [
+                "X is startingwith(X)",
+                "'a' | replace(X, '')",
+                "X == X",
+                "X < X",
+                "X in X",
+                "'b' in X",
+                "X in 'b'",
+                "X is endingwith X",
+                "X | default(X)",
+                "'b' | replace('b', X)",
+                "values[X] is defined",
+                "(X ~ X) is defined",
+            ] {
+                let tag = format!("{{% if {} %}}{{% endif %}}", expression.replace('X', operand));
+                let _ = render_within_bounds(tag.repeat(700));
+            }
         }
     }
 
     proptest! {
         #[test]
-        fn arbitrary_template_source_never_panics(source in "([{}% ]|agent|\\.uid|attributes|\\['a'\\]|\\||if|end|for|in|set|[a-z0-9\n'\"~*()\\[\\]-]){0,40}") {
-            let _ = render(&source);
-            let _ = render(&format!("{{{{ {source} }}}}"));
-            let _ = render(&format!("{{% {source} %}}"));
+        fn any_template_compiles_and_renders_within_bounds(source in "([{}% ]|agent|\\.uid|attributes|values|\\.large|\\['a'\\]|\\||if|end|in|is|not|replace|indent|tojson|[a-z0-9\n'\"~*(),\\[\\]-]){0,40}") {
+            for source in [format!("{{{{ {source} }}}}"), format!("{{% {source} %}}"), source] {
+                let _ = render_within_bounds(source);
+            }
         }
     }
 }

@@ -123,13 +123,12 @@ pub struct RequiredComponent {
 
 impl RequiredComponent {
     /// Returns the types that a file defines or uses. A collector refuses an unknown type even if no pipeline uses it.
-    pub(crate) fn all_in(body: &[u8], quoting: Quoting) -> Vec<Self> {
+    pub(crate) fn all_in(config: &Value, quoting: Quoting) -> Vec<Self> {
         const SECTIONS: &[&str] = &["receivers", "processors", "exporters", "connectors", "extensions"];
-        let Ok(Some(config)) = yaml::read(&String::from_utf8_lossy(body), quoting) else { return Vec::new() };
         let defined = SECTIONS.chunks(1).flat_map(|section| {
             config[section[0]].as_object().into_iter().flatten().map(move |(id, _)| (section, id.clone()))
         });
-        let used = used_components(&config).into_iter().map(|used| (used.list.1, used.id));
+        let used = used_components(config).into_iter().map(|used| (used.list.1, used.id));
         // The collector also accepts a path such as `otlp::endpoint` as a key.
         let types = defined.chain(used).filter(|(_, id)| !is_expanded_later(id)).filter_map(|(sections, id)| {
             Some(Self { sections, name: shorten(id.split(['/', ':']).next()?.trim(), MAX_TYPE_BYTES), quoting })
@@ -273,7 +272,8 @@ service:
     fn component_is_missing_only_if_the_collector_certainly_lacks_its_type() {
         let names = "connectors/count\nexporters/debug\nexporters/otlp_grpc\nexporters/otlp_http\nreceivers/nop\n";
         let missing = |text: &str, quoting| {
-            let required = RequiredComponent::all_in(text.as_bytes(), quoting);
+            let required =
+                RequiredComponent::all_in(&yaml::read(text, quoting).ok().flatten().unwrap_or_default(), quoting);
             required.iter().find(|it| it.is_missing_from(names)).map(RequiredComponent::describe)
         };
         for (case, text, expected) in [

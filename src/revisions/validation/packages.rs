@@ -22,6 +22,9 @@ use crate::{
     },
 };
 
+/// Maximum size of a signature in bytes. A bundle with a certificate chain has about 10 kB.
+const MAX_SIGNATURE_BYTES: usize = 64 << 10;
+
 /// Why a package is invalid, as the reason and message of a condition.
 pub type PackageFault = (PackageReason, String);
 
@@ -66,6 +69,9 @@ impl RevisionArtifact {
             let text = artifact.signature.as_deref().unwrap_or_default();
             STANDARD.decode(text).map_err(|_| invalid("signature must be base64"))?.into()
         };
+        if signature.len() > MAX_SIGNATURE_BYTES {
+            return Err(invalid(&format!("the signature has more than {MAX_SIGNATURE_BYTES} bytes")));
+        }
         let headers = headers(&artifact.headers).map_err(|why| invalid(&why))?;
         if let Some((_, why)) = headers.iter().find_map(|header| validate_use(&header.credential_use()?, found)) {
             return Err((PackageReason::ReferenceNotUsable, why));

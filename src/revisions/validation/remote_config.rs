@@ -70,6 +70,11 @@ pub fn references(spec: &RemoteConfigSpec) -> BTreeSet<SourceReference> {
     bodies.chain(spec.values.iter().map(|value| &value.value_from)).filter_map(reference).collect()
 }
 
+/// Returns the references of the template values of a `RemoteConfig`.
+pub fn value_references(spec: &RemoteConfigSpec) -> impl Iterator<Item = SourceReference> {
+    spec.values.iter().filter_map(|value| reference(&value.value_from))
+}
+
 fn reference(source: &BodySource) -> Option<SourceReference> {
     SourceReference::of(source.config_map_key_ref.as_ref(), source.secret_key_ref.as_ref())
 }
@@ -105,7 +110,9 @@ impl Inspection {
             (None, Some(body)) => (ContentOrigin::Inline, body.clone().into()),
             (None, None) => return Err((RemoteConfigReason::ReferenceNotFound, "it has no body or bodyFrom".into())),
         };
-        let components = check(spec, &body, quoting(origin))?;
+        // Above the limit, the result is the same whatever the files contain, so they are not parsed.
+        let is_too_large = self.bytes() + body.len() > MAX_BODIES_SIZE;
+        let components = if is_too_large { Components::None } else { check(spec, &body, quoting(origin))? };
         let content_type = file.content_type.clone().unwrap_or_default();
         let role = file.role.clone().unwrap_or_default();
         let file = RevisionFile { name: file.name.clone(), content_type, role, origin, body };

@@ -206,7 +206,9 @@ spec:
                   - `Jinja`: the bodies are Jinja templates. They can use `agent.uid`, the
                     agent's attributes, such as `{{ agent.attributes["host.name"] }}`, and
                     the values above. An undefined name is an error; for attributes, the
-                    test `is defined` and the filter `default` avoid it.
+                    test `is defined` and the filter `default` avoid it. Templates can use
+                    `if`, `raw`, and the filters `default`, `indent`, `lower`, `replace`,
+                    `tojson`, `trim` and `upper`, but no loops, variables or arithmetic.
 
                   If a template does not compile, the RemoteConfig is
                   `Ready=False, InvalidTemplate`. If it fails for the attributes of one

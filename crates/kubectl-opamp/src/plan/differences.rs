@@ -1,14 +1,15 @@
 //! Compares two revisions key by key.
 //!
 //! More people read a pull request than the objects of a cluster. So this module hides content from Secrets like `diff`,
-//! and also the values of keys such as `password`. It never quotes a file that it cannot parse.
+//! and of all other values it shows only the [plain](super::plain_values) ones. It never quotes a file that it cannot
+//! parse.
 
-use std::{collections::BTreeSet, iter};
+use std::collections::BTreeSet;
 
 use opamp::text::shorten;
 use opamp_operator::{
     api::{agent::Agent, remote_config::TemplateMode},
-    forecast::{ReceivingAgent, redact_document},
+    forecast::ReceivingAgent,
     revisions::{
         revision::{ContentOrigin, Revision, RevisionEntry},
         secret_redactor::SecretRedactor,
@@ -17,6 +18,7 @@ use opamp_operator::{
 };
 use serde_json::{Map, Value, json};
 
+use super::plain_values::hide_all_but_plain_values;
 use crate::{
     cluster::attributes,
     diff::{agent_texts, as_text, redact},
@@ -100,7 +102,7 @@ fn settings(revision: &Revision) -> Value {
 /// Compares the real values, and shows the redacted ones.
 fn compare_documents(documents: &[Value; 2]) -> Vec<String> {
     let (mut shown, mut lines) = (documents.clone(), Vec::new());
-    shown.iter_mut().for_each(|document| redact_document(document, &iter::empty()));
+    shown.iter_mut().for_each(hide_all_but_plain_values);
     compare("", documents.each_ref().map(Some), shown.each_ref().map(Some), &mut lines);
     lines
 }

@@ -6,6 +6,7 @@
 mod differences;
 mod observe;
 mod overlay;
+mod plain_values;
 mod report;
 #[cfg(test)]
 mod tests;

@@ -100,7 +100,7 @@ pub(super) async fn agents(change: &mut ClusterChange, cluster: &Cluster<'_>, no
     Ok(())
 }
 
-/// Adds the offered and the pinned revisions. The forecast fails for a fleet if it needs one that is missing.
+/// Adds the offered and the pinned revisions. The forecast makes an assumption about those that are missing.
 pub(super) async fn revisions(change: &mut ClusterChange, cluster: &Cluster<'_>) -> Result<()> {
     for FleetEdit { after: fleet, .. } in &change.fleets {
         for hash in RevisionReferences::of(fleet.status.as_ref()).distinct().chain(&fleet.spec.revision) {

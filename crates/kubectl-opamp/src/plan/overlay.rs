@@ -7,7 +7,11 @@ use kube::{Resource as _, ResourceExt as _};
 use opamp_operator::{
     api::{agent_fleet::AgentFleet, freeze::FREEZE_ANNOTATION},
     forecast::{ClusterChange, FleetEdit, NamespaceInputs},
-    revisions::references::{SourceKind, UnresolvedReference},
+    revisions::{
+        credentials::Credential,
+        references::{SourceKind, UnresolvedReference},
+        validation::remote_config::value_references,
+    },
 };
 use serde_json::{Value, from_value};
 
@@ -80,6 +84,11 @@ impl StoredNamespace {
             *value == Err(UnresolvedReference::Object) && self.unreadable.contains(&(it.kind, it.name.clone()))
         });
         references.extend(inputs::with_placeholders(&unknown));
+        // The general placeholder would begin a comment in the middle of a line.
+        let values = named.remote_configs.values().flat_map(|config| value_references(&config.spec));
+        for reference in values.filter(|reference| unknown.contains_key(reference)) {
+            references.insert(reference, Ok(Credential::new("unknown".into(), None)));
+        }
         NamespaceInputs { named, references, unreadable: unknown.into_keys().collect() }
     }
 

@@ -20,7 +20,6 @@ pub(super) enum PlanFormat {
 pub(super) enum PlanVerdict {
     Works = 0,
     Fails = 1,
-    Unknown = 2,
 }
 
 /// The description of one fleet. No line begins with text from an agent, so none can be a command or end a code block.
@@ -85,10 +84,8 @@ impl PlanReport {
         let Some(fleets) = &self.fleets else {
             return format!("No plan: {}", if self.exit_code() == 0 { "no cluster" } else { "the files have errors" });
         };
-        let [failing, unknown] = [PlanVerdict::Fails, PlanVerdict::Unknown]
-            .map(|verdict| fleets.iter().filter(|it| it.verdict == verdict).count());
-        let unknown = if unknown > 0 { format!(", {unknown} could not be planned") } else { String::new() };
-        format!("Plan: {} affected, {failing} would fail{unknown}", count(fleets.len(), "fleet"))
+        let failing = fleets.iter().filter(|it| it.verdict == PlanVerdict::Fails).count();
+        format!("Plan: {} affected, {failing} would fail", count(fleets.len(), "fleet"))
     }
 }
 

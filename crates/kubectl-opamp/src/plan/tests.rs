@@ -64,7 +64,7 @@ impl ClusterInMemory {
     /// Returns a cluster in which twenty agents run these objects. The user cannot read the stored revision.
     fn running(objects: &[Value]) -> Self {
         let change = Self::default().change(objects).0;
-        let mut status = json!(forecast(&change, Timestamp::UNIX_EPOCH)[0].1.as_ref().unwrap().status);
+        let mut status = json!(forecast(&change, Timestamp::UNIX_EPOCH)[0].1.status);
         status["currentRevision"] = status["updateRevision"].clone();
         status["rollout"] = json!({"phase": "Completed", "threshold": "All", "epoch": 2});
         status["revisions"][0]["outcome"] = json!("Completed");
@@ -187,12 +187,12 @@ fn pause_freeze_and_pin_stay_unless_the_files_had_set_them() {
 fn considers_a_running_or_stopped_rollout() {
     let mut cluster = ClusterInMemory::new();
     let change = cluster.change(&[base(NEW)]).0;
-    let started = forecast(&change, Timestamp::UNIX_EPOCH).remove(0).1.unwrap();
+    let started = forecast(&change, Timestamp::UNIX_EPOCH).remove(0).1;
     (cluster.objects[0]["status"], cluster.objects[1]) = (json!(started.status), base(NEW));
     cluster.objects[0]["status"]["rollout"]["phase"] = json!("RolledBack");
     cluster.expect(&[with(fleet("edge"), "spec priority", json!(1))], 0, &["stays stopped", "  0 agents get"]);
     cluster.expect(&[base(OLD)], 0, &["  0 agents get"]);
-    cluster.expect(&[base("a: 1")], 2, &["cannot plan: you may not get the Secret of revision"]);
+    cluster.expect(&[base("a: 1")], 0, &["is a Secret that you cannot read; the plan assumes", "20 agents get a new"]);
     cluster.revisions = started.revisions.unwrap().into();
     cluster.objects[0]["status"]["rollout"] = json!({"phase": "Progressing", "threshold": "All", "epoch": 7});
     cluster.expect(&[base("a: 1")], 0, &["20 agents get an existing revision", "first step: 1 agent"]);
@@ -204,7 +204,7 @@ fn hides_secrets_and_says_when_it_cannot_read_them() {
     let config =
         |rest| with(template(&format!("a: '{{{{ values.key | upper }}}}'\n{rest}")), "spec values", values.clone());
     let mut cluster = ClusterInMemory::running(&[fleet("edge"), config("password: canary-1"), secret("canary-2")]);
-    cluster.expect(&[secret("canary-3")], 0, &["20 agents get", "values.key: [redacted] → [redacted, changed]"]);
+    cluster.expect(&[secret("canary-3")], 0, &["20 agents get", "values.key: [redacted] → [redacted]"]);
     cluster.expect(
         &[config("password: canary-4\nb: http://u:canary@host")],
         0,
@@ -218,11 +218,7 @@ fn hides_secrets_and_says_when_it_cannot_read_them() {
         &["Secret backend does not exist"],
     );
     cluster.unreadable.insert((SourceKind::Secret, "backend".into()));
-    cluster.expect(
-        &[config("")],
-        2,
-        &["cannot plan: its files use key key of Secret backend", "1 could not be planned"],
-    );
+    cluster.expect(&[config("")], 0, &["→ a new revision", "20 agents get a new configuration", "- password"]);
     cluster.expect(&[config("password: canary-1")], 0, &["0 fleets affected"]);
 }
 

@@ -10,7 +10,7 @@ use kube::ResourceExt as _;
 use opamp::text::shorten;
 use opamp_operator::{
     api::{freeze::Freeze, rollout::RolloutPhase},
-    forecast::{FleetEdit, FleetForecast, ForecastError, PredictedResult, ReceivingAgent},
+    forecast::{FleetEdit, FleetForecast, PredictedResult, ReceivingAgent},
 };
 
 use super::{
@@ -30,31 +30,23 @@ const SHOWN_CAUSES: usize = 10;
 /// Maximum length of an attribute in bytes.
 const ATTRIBUTE_LIMIT: usize = 80;
 
-pub(super) fn describe(
-    edit: &FleetEdit,
-    result: &Result<FleetForecast<'_>, ForecastError>,
-    now: Timestamp,
-) -> FleetSection {
+pub(super) fn describe(edit: &FleetEdit, forecast: &FleetForecast<'_>, now: Timestamp) -> FleetSection {
     let current = edit.after.status.as_ref().and_then(|status| status.current_revision.as_deref());
     let absent = if edit.before.is_some() { "<none>" } else { "new fleet" };
     let current = current.unwrap_or(absent);
     let mut title = format!("{}/{}   {current}", edit.after.namespace().unwrap_or_default(), edit.after.name_any());
-    let forecast = match result {
-        Ok(forecast) => forecast,
-        Err(error) => {
-            let lines = vec![format!("cannot plan: {error}")];
-            return FleetSection { verdict: PlanVerdict::Unknown, title, lines, agents: Vec::new() };
-        }
-    };
     let phase = forecast.status.rollout.as_ref().map(|rollout| rollout.phase);
     let is_stopped = matches!(phase, Some(RolloutPhase::Halted | RolloutPhase::RolledBack));
     if let Some(update) = forecast.status.update_revision.as_ref().filter(|update| *update != current && !is_stopped) {
-        title = format!("{title} → {update}");
+        title = format!("{title} → {}", if forecast.has_placeholders { "a new revision" } else { update });
     }
     let mut lines: Vec<_> = forecast.faults.iter().map(|fault| format!("error: {fault}")).collect();
     lines.extend(state(edit, forecast, now));
     lines
         .extend(is_stopped.then(|| "the stopped rollout stays stopped until its content changes, or you retry".into()));
+    for hash in &forecast.assumed {
+        lines.push(format!("revision {hash} is a Secret that you cannot read; the plan assumes that it has the content of the objects in the cluster"));
+    }
     lines.extend(effects(forecast));
     lines.extend(steps(edit, forecast));
     lines.extend(failures(forecast));
@@ -115,9 +107,12 @@ fn steps(edit: &FleetEdit, forecast: &FleetForecast<'_>) -> Option<String> {
         return Some("the rollout waits: too few connected agents can get it".into());
     };
     let chosen: Vec<_> = forecast.receivers.iter().filter(|agent| first.agents.contains(&agent.uid)).collect();
-    // The order depends on the UID of the fleet.
-    let names =
-        if edit.before.is_none() || chosen.is_empty() { String::new() } else { format!(" ({})", names(&chosen)) };
+    // The order depends on the UID of the fleet, and on the hash of the revision.
+    let names = if edit.before.is_none() || forecast.has_placeholders || chosen.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", names(&chosen))
+    };
     let sizes: Vec<_> = later.iter().map(|step| step.agents.len().to_string()).collect();
     let sizes = if sizes.is_empty() { String::new() } else { format!(", then {}", sizes.join(", ")) };
     let time = match steps.iter().map(|step| step.duration).sum::<Option<Duration>>() {

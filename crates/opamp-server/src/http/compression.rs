@@ -8,17 +8,17 @@ use flate2::{
     write::{GzEncoder, MultiGzDecoder},
 };
 use http::{HeaderMap, header};
-use tokio::{
-    sync::{Semaphore, SemaphorePermit},
-    task::yield_now,
-};
+use opamp::session::Outbound;
+use tokio::task::yield_now;
 
 use super::rejection::Rejection;
-use crate::message_memory::{MessageBuffer, StoreError};
+use crate::message_buffer::{MessageBuffer, StoreError};
 
-/// Bytes that are compressed or decompressed before the task yields: at most a few milliseconds of work, even if the
-/// data is malicious.
-const SLICE_BYTES: usize = 32 << 10;
+/// Bytes that are compressed before the task yields: about a millisecond of work.
+const DEFLATE_SLICE_BYTES: usize = 32 << 10;
+
+/// Bytes that are decompressed before the task yields. They can become a thousand times as many.
+const INFLATE_SLICE_BYTES: usize = 1 << 10;
 
 /// How a body is encoded.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -69,64 +69,58 @@ fn is_refused(parameters: &str) -> bool {
         .any(|(_, weight)| weight.trim().trim_start_matches(['0', '.']).is_empty())
 }
 
-/// Decompresses a body into `stored`. Stops at the size limit of `stored`.
-pub async fn inflate(body: MessageBuffer, stored: MessageBuffer, coders: &Semaphore) -> Result<Bytes, Rejection> {
-    // While it waits for its turn, the body can lose its memory to newer messages.
-    let _turn = acquire_permit(body.len(), coders).await;
-    let body = body.finish()?;
+/// Decompresses a body into `stored`, in the turn of its client. Stops at the size limit of `stored`.
+pub async fn inflate(body: &[u8], stored: MessageBuffer, turn: impl Future) -> Result<Bytes, Rejection> {
+    let _turn = turn.await;
     let mut decoder = MultiGzDecoder::new(stored);
-    for (index, slice) in body.chunks(SLICE_BYTES).enumerate() {
-        if index > 0 {
-            yield_now().await;
-        }
-        decoder.write_all(slice).map_err(failure)?;
-    }
-    Ok(decoder.finish().map_err(failure)?.finish()?)
+    write_in_slices(&mut decoder, [body].into_iter(), INFLATE_SLICE_BYTES).await.map_err(failure)?;
+    Ok(decoder.finish().map_err(failure)?.finish())
 }
 
-/// Waits until a body of this size may be processed. A body of one slice does not wait, because the task does not yield
-/// while it processes one slice.
-async fn acquire_permit(bytes: usize, coders: &Semaphore) -> Option<SemaphorePermit<'_>> {
-    // The semaphore is never closed.
-    if bytes > SLICE_BYTES { coders.acquire().await.ok() } else { None }
+/// Writes the parts, and lets other tasks run after each slice.
+async fn write_in_slices(
+    coder: &mut impl Write,
+    parts: impl Iterator<Item = &[u8]>,
+    slice_bytes: usize,
+) -> io::Result<()> {
+    for part in parts {
+        for slice in part.chunks(slice_bytes) {
+            coder.write_all(slice)?;
+            if slice.len() == slice_bytes {
+                yield_now().await;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn failure(error: io::Error) -> Rejection {
     error.downcast::<StoreError>().map_or_else(Rejection::CorruptGzip, Rejection::Store)
 }
 
-/// Compresses the parts of a body into one. Uses fast compression, because each reply is compressed separately.
-pub async fn deflate(parts: [&[u8]; 2], coders: &Semaphore) -> io::Result<Vec<u8>> {
-    let _turn = acquire_permit(parts.iter().map(|part| part.len()).sum(), coders).await;
-    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    for (index, slice) in parts.into_iter().flat_map(|part| part.chunks(SLICE_BYTES)).enumerate() {
-        if index > 1 {
-            // The first part belongs to one agent and is small.
-            yield_now().await;
-        }
-        encoder.write_all(slice)?;
-    }
-    encoder.finish()
+/// Compresses a message into `stored`, in the turn of its client. Uses fast compression, because each reply is
+/// compressed separately.
+pub async fn deflate(message: &Outbound, stored: MessageBuffer, turn: impl Future) -> io::Result<Bytes> {
+    let _turn = turn.await;
+    let mut encoder = GzEncoder::new(stored, Compression::fast());
+    write_in_slices(&mut encoder, message.parts(), DEFLATE_SLICE_BYTES).await?;
+    Ok(encoder.finish()?.finish())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use http::HeaderValue;
-    use tokio::sync::Semaphore;
 
-    use super::{super::super::message_memory::MessageMemory, *};
+    use super::*;
+    use crate::tests::buffer;
 
     async fn inflated(body: &[u8], limit: usize) -> Result<Bytes, Rejection> {
-        let memory = Arc::new(MessageMemory::new(8 << 20));
-        let mut received = MessageBuffer::new(&memory, usize::MAX);
-        received.append(body)?;
-        inflate(received, MessageBuffer::new(&memory, limit), &Semaphore::new(1)).await
+        inflate(body, buffer(limit), async {}).await
     }
 
     async fn deflated(body: &[u8]) -> Vec<u8> {
-        deflate([body, &[]], &Semaphore::new(1)).await.unwrap()
+        deflate(&Bytes::copy_from_slice(body).into(), buffer(usize::MAX), async {}).await.unwrap().into()
     }
 
     fn headers(name: header::HeaderName, value: &'static str) -> HeaderMap {
@@ -175,7 +169,8 @@ mod tests {
         for (case, head, tail) in
             [("one slice", &b"own head, "[..], &b"shared tail"[..]), ("many slices", &noise, &noise)]
         {
-            let body = deflate([head, tail], &Semaphore::new(1)).await.unwrap();
+            let message = Outbound { head: Bytes::copy_from_slice(head), tail: vec![Bytes::copy_from_slice(tail)] };
+            let body = deflate(&message, buffer(usize::MAX), async {}).await.unwrap();
             let whole = [head, tail].concat();
             assert_eq!(inflated(&body, whole.len()).await.unwrap(), whole, "{case}");
             let over = inflated(&body, whole.len() - 1).await;
@@ -225,6 +220,6 @@ mod tests {
             }
         };
         assert!(matches!(outcome, Err(Rejection::CorruptGzip(_))), "the last block is missing");
-        assert_eq!(turns, body.len() / SLICE_BYTES);
+        assert_eq!(turns, body.len() / INFLATE_SLICE_BYTES);
     }
 }

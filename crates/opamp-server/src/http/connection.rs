@@ -14,7 +14,6 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::sleep_until,
@@ -27,10 +26,7 @@ use super::{
 use crate::{
     clock::now,
     connection::ConnectionTransport,
-    connection_limiter::Slot,
-    listener_state::ListenerState,
     peer::Peer,
-    proxies::CertificateHeader,
     stream::{Stream, linger, read_some},
 };
 
@@ -42,16 +38,11 @@ const HEAD_BYTES: usize = 16 << 10;
 const HEADERS: usize = 64;
 
 /// Serves a connection until it ends or becomes a WebSocket, which gets a separate task.
-pub async fn serve<S: Stream>(
-    mut stream: S,
-    peer: Peer,
-    certificate_header: CertificateHeader,
-    slot: Arc<Slot>,
-    shared: Arc<ListenerState>,
-) {
-    let router = Router { shared, peer, certificate_header, slot, progress: Mutex::default() };
+pub async fn serve<S: Stream>(mut stream: S, router: Router) {
     let outcome = drive(&mut stream, &router).await;
-    let Router { shared, slot, peer: Peer { address: remote, .. }, .. } = router;
+    let Router { shared, slot, peer: Peer { address: remote, .. }, progress, .. } = router;
+    // It also covers a closing connection whose client is unknown.
+    let _unauthenticated = progress.into_inner().unauthenticated;
     match outcome {
         HttpConnectionOutcome::Handshake { handshake, early } => {
             shared.tasks.spawn(serve_handshake(stream, early, handshake, slot, Arc::clone(&shared)));
@@ -113,10 +104,14 @@ async fn drive<S: Stream>(stream: &mut S, router: &Router) -> HttpConnectionOutc
         if first.is_empty() {
             return HttpConnectionOutcome::Done(Ok(()));
         }
+        router.begin_request();
         first = match Box::pin(run_hyper(MonitoredStream { first, stream, router }, router)).await {
             ControlFlow::Continue(unparsed) => unparsed,
             ControlFlow::Break(outcome) => return outcome,
         };
+        if first.is_empty() {
+            router.pay_for_idle_connection(stream);
+        }
     }
 }
 

@@ -15,3 +15,4 @@ mod router;
 mod upgrade;
 
 pub(super) use connection::serve;
+pub use router::Router;

@@ -4,7 +4,7 @@ use http::{HeaderValue, Response, StatusCode, header};
 
 use crate::{
     agents::ConnectionRefusal,
-    message_memory::StoreError,
+    message_buffer::StoreError,
     metrics::HandshakeOutcome,
     proxies::HeaderError,
     websocket::handshake::{self, HandshakeError},
@@ -89,7 +89,7 @@ impl Rejection {
             Self::SlowBody => StatusCode::REQUEST_TIMEOUT,
             Self::Refused(ConnectionRefusal::Unavailable { .. })
             | Self::Overload(_)
-            | Self::Store(StoreError::OutOfMemory) => StatusCode::SERVICE_UNAVAILABLE,
+            | Self::Store(StoreError::OverBudget(_)) => StatusCode::SERVICE_UNAVAILABLE,
             Self::NoAnswer => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }
@@ -100,7 +100,7 @@ impl Rejection {
             Self::Refused(ConnectionRefusal::Unauthorized { .. }) => HandshakeOutcome::Unauthorized,
             Self::Refused(ConnectionRefusal::TooManyFailures { .. }) => HandshakeOutcome::TooManyFailures,
             Self::Refused(ConnectionRefusal::Unavailable { .. }) => HandshakeOutcome::Unavailable,
-            Self::Overload(Overload::Connections) => HandshakeOutcome::TooManyConnections,
+            Self::Overload(Overload::Connections) | Self::Store(_) => HandshakeOutcome::TooManyConnections,
             Self::Overload(Overload::Handshakes) => HandshakeOutcome::QueueFull,
             Self::Overload(Overload::Unreported) => HandshakeOutcome::TooManyUnreported,
             Self::Overload(Overload::Draining) => HandshakeOutcome::Draining,
@@ -109,7 +109,6 @@ impl Rejection {
             | Self::MediaType
             | Self::Handshake(_)
             | Self::ClientCertificate(_)
-            | Self::Store(_)
             | Self::SlowBody
             | Self::BrokenBody(_)
             | Self::UnknownCoding

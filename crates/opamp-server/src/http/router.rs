@@ -2,14 +2,19 @@
 
 use std::{future::pending, sync::Arc, time::Instant};
 
-use bytes::{Buf, Bytes, buf::Chain};
+use bytes::{Buf, Bytes};
 use http::{HeaderMap, HeaderValue, Method, Request, header, request::Parts};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
     Response,
     body::{Body as _, Incoming},
 };
-use opamp::{InstanceUid, session::Outbound, time::TokenBucket};
+use opamp::{
+    InstanceUid,
+    memory::{MemoryAccount, Reservation},
+    session::Outbound,
+    time::TokenBucket,
+};
 use parking_lot::Mutex;
 use tokio::time::{sleep_until, timeout};
 
@@ -21,13 +26,15 @@ use super::{
 use crate::{
     clock::now,
     connection::ConnectionTransport,
-    connection_limiter::Slot,
-    limits::message_cost,
+    connection_limiter::{Slot, Unauthenticated},
+    limits::{IDLE_CONNECTION_BYTES, REQUEST_BYTES, message_cost},
     listener_state::ListenerState,
-    message_memory::{MessageBuffer, StoreError},
+    message_buffer::{MessageBuffer, StoreError},
     peer::Peer,
     proxies::{CertificateHeader, take_certificates},
+    stream::Stream,
     websocket::handshake,
+    work::without_stalling,
 };
 
 /// The media type of OpAMP messages (HTTP-06, HTTP-12).
@@ -37,7 +44,7 @@ const MEDIA_TYPE: &str = "application/x-protobuf";
 const UID_HEADER: &str = "opamp-instance-uid";
 
 /// A response. Its body consists of a part for one agent and a part that many agents share.
-pub type OpampHttpResponse = Response<Full<Chain<Bytes, Bytes>>>;
+pub type OpampHttpResponse = Response<Full<Outbound>>;
 
 /// Answers the requests of one connection.
 pub struct Router {
@@ -64,9 +71,46 @@ pub struct RequestProgress {
     /// A request that opens a WebSocket. The task takes the connection from hyper and answers it.
     pub handshake: Option<Box<Handshake>>,
     bucket: TokenBucket,
+    /// Set from the start of a request until its client is known.
+    pub unauthenticated: Option<Unauthenticated>,
+    /// Pays for the connection. It belongs to the client of the last request.
+    reservation: Option<Reservation>,
 }
 
 impl Router {
+    /// Creates the router of a new connection.
+    pub fn new(
+        shared: Arc<ListenerState>,
+        peer: Peer,
+        certificate_header: CertificateHeader,
+        slot: Arc<Slot>,
+        unauthenticated: Unauthenticated,
+    ) -> Self {
+        let progress = RequestProgress { unauthenticated: Some(unauthenticated), ..RequestProgress::default() };
+        Self { shared, peer, certificate_header, slot, progress: Mutex::new(progress) }
+    }
+
+    /// Counts the connection as unauthenticated, because the first bytes of a request have arrived.
+    pub fn begin_request(&self) {
+        self.progress.lock().unauthenticated.get_or_insert_with(|| self.shared.limiter.unauthenticated(&self.slot));
+    }
+
+    /// Makes the client of a request pay for the connection.
+    fn pay_for_request(&self, account: &MemoryAccount) -> Result<(), StoreError> {
+        let reservation = account.reserve_in_transit(REQUEST_BYTES)?;
+        let mut progress = self.progress.lock();
+        progress.reservation = Some(reservation);
+        progress.unauthenticated = None;
+        Ok(())
+    }
+
+    /// Returns the memory of the last request to its client.
+    pub fn pay_for_idle_connection(&self, stream: &mut impl Stream) {
+        if let Some(reservation) = &mut self.progress.lock().reservation {
+            reservation.record(IDLE_CONNECTION_BYTES);
+            stream.charge_to(reservation.account());
+        }
+    }
     /// Answers one request.
     pub async fn answer(&self, request: Request<Incoming>) -> OpampHttpResponse {
         self.set_idle_until(None);
@@ -77,7 +121,7 @@ impl Router {
                 self.shared.metrics.record_handshake(rejection.outcome());
             }
             tracing::debug!(remote = %self.peer.address, status = rejection.status().as_u16(), %rejection, "request rejected");
-            rejection.reply(self.shared.retry_after()).map(|text| Full::new(Bytes::from(text).chain(Bytes::new())))
+            rejection.reply(self.shared.retry_after()).map(|text| Full::new(Bytes::from(text).into()))
         });
         self.shared.metrics.record_response(reply.status().as_u16());
         self.set_idle_until(Some(now().instant + self.shared.limits.keep_alive));
@@ -104,7 +148,9 @@ impl Router {
         let forwarded = take_certificates(&mut parts.headers, self.certificate_header)?;
         let peer = Peer { certificates: forwarded.or_else(|| self.peer.certificates.clone()), ..self.peer };
         let Some(accept) = route(&parts, &self.shared.path)? else { return self.receive(&parts, &peer, body).await };
-        self.progress.lock().handshake = Some(Box::new(Handshake { accept, request: parts, peer }));
+        let unauthenticated = self.progress.lock().unauthenticated.take();
+        self.progress.lock().handshake =
+            Some(Box::new(Handshake { accept, request: parts, peer, _unauthenticated: unauthenticated }));
         pending().await
     }
 
@@ -114,18 +160,25 @@ impl Router {
         self.slot.postpone_eviction();
         let coding = compression::of_request(&parts.headers)?;
         let shared = &self.shared;
-        let received = timeout(shared.limits.body_timeout, self.read(body)).await.or(Err(Rejection::SlowBody))??;
+        let connection = shared.connection(ConnectionTransport::Http, principal, peer);
+        let account = shared.account(connection.share);
+        self.pay_for_request(&account)?;
+        let received =
+            timeout(shared.limits.body_timeout, self.read(body, &account)).await.or(Err(Rejection::SlowBody))??;
         shared.http_traffic.messages_received.inc();
         let body_bytes = received.len();
         shared.http_traffic.received(body_bytes);
         let payload = match coding {
-            Coding::Identity => received.finish()?,
-            Coding::Gzip => compression::inflate(received, shared.new_message(), &shared.compression_permits).await?,
+            Coding::Identity => received.finish(),
+            Coding::Gzip => {
+                let inflated = MessageBuffer::new(&account, shared.limits.message_bytes);
+                compression::inflate(&received.finish(), inflated, shared.compressions.turn(connection.share)).await?
+            }
         };
         // The request has already counted as one message. The next request waits for the rest.
         self.charge(message_cost(payload.len().max(body_bytes)) - 1);
-        let connection = shared.connection(ConnectionTransport::Http, principal, peer);
-        let exchange = shared.agents.receive(&connection, payload, now());
+        let receive = || without_stalling(payload.len(), || shared.agents.receive(&connection, payload, now()));
+        let exchange = shared.turns.run(connection.share, receive).await;
         if let Some(violation) = &exchange.violation {
             shared.metrics.record_violation(violation.rule());
         }
@@ -135,23 +188,21 @@ impl Router {
             shared.metrics.uid_header_mismatches.inc();
         }
         let Some(outbound) = exchange.send.into_iter().next() else { return Err(Rejection::NoAnswer) };
-        Ok(self.respond(outbound, compression::of_response(&parts.headers)).await)
+        Ok(self.respond(outbound, compression::of_response(&parts.headers), &account).await)
     }
 
-    async fn respond(&self, outbound: Outbound, coding: Coding) -> OpampHttpResponse {
-        let Outbound { head, tail } = outbound;
-        let tail = tail.unwrap_or_default();
+    async fn respond(&self, outbound: Outbound, coding: Coding, account: &MemoryAccount) -> OpampHttpResponse {
         let compressed = match coding {
             Coding::Identity => None,
             // If there is no memory for the compressed response, send it uncompressed. This needs no further memory,
-            // because the agents share the large part.
+            // because the agents share the large parts.
             Coding::Gzip => {
-                let deflated = compression::deflate([&head, &tail], &self.shared.compression_permits).await.ok();
-                deflated.and_then(|response| self.shared.message_memory.store_response(response))
+                let deflated = MessageBuffer::new(account, usize::MAX);
+                compression::deflate(&outbound, deflated, self.shared.compressions.turn(account.key())).await.ok()
             }
         };
         let is_compressed = compressed.is_some();
-        let body = compressed.unwrap_or(head).chain(if is_compressed { Bytes::new() } else { tail });
+        let body = compressed.map_or(outbound, Outbound::from);
         self.shared.http_traffic.messages_sent.inc();
         self.shared.http_traffic.sent(body.remaining());
         let mut reply = Response::new(Full::new(body));
@@ -164,12 +215,12 @@ impl Router {
     }
 
     /// Reads a body within the limits of size and memory.
-    async fn read(&self, mut body: Incoming) -> Result<MessageBuffer, Rejection> {
+    async fn read(&self, mut body: Incoming, account: &MemoryAccount) -> Result<MessageBuffer, Rejection> {
         let limit = self.shared.limits.message_bytes;
         if body.size_hint().lower() > limit as u64 {
             return Err(StoreError::TooLarge(limit).into());
         }
-        let mut stored = self.shared.new_message();
+        let mut stored = MessageBuffer::new(account, limit);
         while let Some(frame) = body.frame().await {
             stored.append(&frame?.into_data().unwrap_or_default())?;
         }

@@ -7,14 +7,17 @@
 use std::{future::pending, sync::Arc};
 
 use http::{HeaderValue, Response, StatusCode, header, request::Parts};
+use opamp::memory::Reservation;
 use tokio::{io::AsyncWriteExt, time::timeout};
 
 use super::rejection::{Overload, Rejection};
 use crate::{
     clock::now,
     connection::{Connection, ConnectionTransport},
-    connection_limiter::{SharePermit, Slot},
+    connection_limiter::{SharePermit, Slot, Unauthenticated},
+    limits::IDLE_CONNECTION_BYTES,
     listener_state::ListenerState,
+    message_buffer::StoreError,
     metrics::{GaugeGuard, HandshakeOutcome},
     peer::Peer,
     stream::{Stream, linger, read_some},
@@ -23,7 +26,7 @@ use crate::{
 
 /// Bytes that the server reads before the 101 response, although a client should not send any. More bytes stay in the
 /// client's socket.
-const EARLY_BYTES: usize = 16 << 10;
+const EARLY_BYTES: usize = 1 << 10;
 
 /// A request to open a WebSocket, before authentication.
 pub struct Handshake {
@@ -31,6 +34,8 @@ pub struct Handshake {
     pub accept: HeaderValue,
     pub request: Parts,
     pub peer: Peer,
+    /// Counts the connection until its client is known.
+    pub _unauthenticated: Option<Unauthenticated>,
 }
 
 /// Authenticates the client, waits for its turn, answers the handshake, and serves the WebSocket until it ends.
@@ -49,7 +54,7 @@ pub async fn serve_handshake<S: Stream>(
         // A client that disconnects leaves nothing behind.
         () = client_disconnected(&mut stream, &mut early) => return,
     };
-    let (connection, [open, unreported]) = match admitted {
+    let Admission { connection, open, unreported, reservation } = match admitted {
         Ok(admitted) => admitted,
         Err(rejection) => {
             return tokio::select! {
@@ -62,20 +67,24 @@ pub async fn serve_handshake<S: Stream>(
     if !write(&mut stream, switching_protocols(accept), &shared).await {
         return;
     }
-    let mut state = Box::new(WebSocketState::new(Arc::clone(&shared), connection, unreported, now()));
+    stream.charge_to(reservation.account());
+    let mut state = Box::new(WebSocketState::new(Arc::clone(&shared), connection, unreported, reservation, now()));
     state.open = Some((open, shared.metrics.count_connection(ConnectionTransport::WebSocket)));
     state.receive_bytes(&early, now());
     // In its own task, which needs a third of the memory of this one.
     shared.tasks.spawn(websocket::serve(websocket::WebSocket { stream, state }));
 }
 
-/// Admits a client that may open a WebSocket, if the server has capacity (AUTH-02, THR-04). Returns the permits
-/// for an open WebSocket and for one that has not reported yet.
-async fn admit(
-    handshake: Box<Handshake>,
-    slot: &Slot,
-    shared: &ListenerState,
-) -> Result<(Arc<Connection>, [SharePermit; 2]), Rejection> {
+/// What an admitted client holds.
+struct Admission {
+    connection: Arc<Connection>,
+    open: SharePermit,
+    unreported: SharePermit,
+    reservation: Reservation,
+}
+
+/// Admits a client that may open a WebSocket, if the server has capacity (AUTH-02, THR-04).
+async fn admit(handshake: Box<Handshake>, slot: &Slot, shared: &ListenerState) -> Result<Admission, Rejection> {
     let peer = handshake.peer.clone();
     let principal = tokio::select! {
         biased;
@@ -85,6 +94,7 @@ async fn admit(
     // The request refers to hyper's buffer.
     drop(handshake);
     let client = principal.share_key(peer.address.ip());
+    let reservation = shared.account(client).reserve(IDLE_CONNECTION_BYTES).map_err(StoreError::from)?;
     let open = shared.limiter.websocket(slot, client).ok_or(Overload::Connections)?;
     if shared.limiter.has_too_many_unreported(client) {
         return Err(Overload::Unreported.into());
@@ -97,7 +107,8 @@ async fn admit(
     }
     drop(waiting);
     let unreported = shared.limiter.unreported(client).ok_or(Overload::Unreported)?;
-    Ok((shared.connection(ConnectionTransport::WebSocket, principal, &peer), [open, unreported]))
+    let connection = shared.connection(ConnectionTransport::WebSocket, principal, &peer);
+    Ok(Admission { connection, open, unreported, reservation })
 }
 
 /// Sends a rejection and closes the connection.
@@ -189,7 +200,8 @@ mod tests {
         let slot = Arc::new(harness.shared.limiter.slot());
         let (stream, _peer) = tokio::io::duplex(1);
         let (request, ()) = http::Request::new(()).into_parts();
-        let handshake = Handshake { accept: HeaderValue::from_static(""), request, peer: peer() };
+        let handshake =
+            Handshake { _unauthenticated: None, accept: HeaderValue::from_static(""), request, peer: peer() };
         let task = serve_handshake(stream, Vec::new(), Box::new(handshake), slot, Arc::clone(&harness.shared));
         let bytes = size_of_val(&task) + size_of::<WebSocketState>() + size_of::<Connection>();
         assert!(bytes < 2_500, "{bytes}");

@@ -8,9 +8,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use tokio::io::AsyncReadExt;
-
-use super::super::stream::Stream;
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The first bytes of every header.
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
@@ -21,7 +19,7 @@ const BODY_BYTES: u16 = 1 << 10;
 
 /// Reads the header and no byte after it. Returns the client's address, or `None` if the address of the connection
 /// itself applies: the proxy opened the connection for itself, or does not know the client.
-pub async fn read_address<S: Stream>(stream: &mut S) -> io::Result<Option<SocketAddr>> {
+pub async fn read_address<S: AsyncRead + Unpin>(stream: &mut S) -> io::Result<Option<SocketAddr>> {
     let mut fixed = [0; 16];
     stream.read_exact(&mut fixed).await?;
     let [signature @ .., command, family, high, low] = fixed;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use opamp::memory::MemoryBudget;
 use proptest::prelude::*;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -61,50 +62,53 @@ async fn one_client_cannot_use_all_websocket_connections() {
     assert_eq!(honest.handshake(&[]).await.status, 101);
 }
 
-/// Sends the unfinished messages that `docs/security.md` describes, with an eighth of the default limits.
 #[tokio::test(start_paused = true)]
-async fn unfinished_messages_do_not_delay_complete_reports() {
+async fn unfinished_messages_do_not_delay_the_reports_of_other_clients() {
     const MEMORY: usize = 16 << 20;
     for (connections, length) in [(64, 512 << 10), (350, 100_000)] {
-        let limits = Limits { unfinished_bytes: MEMORY, message_bytes: 512 << 10, ..Limits::default() };
+        let limits = Limits { memory: MemoryBudget::new(MEMORY), message_bytes: 512 << 10, ..Limits::default() };
         let harness = Harness::new(limits);
-        let (start, memory) = (Instant::now(), &harness.shared.message_memory);
-        let message = vec![1; length];
+        let (start, memory) = (Instant::now(), &harness.shared.limits.memory);
         let mut attackers = Vec::new();
-        for (by_websocket, bytes) in [(true, frame(0x82, &message)), (false, post(&message))] {
-            for _ in 0..connections / 2 {
-                let mut attacker = if by_websocket { harness.open().await } else { harness.dial().await };
-                attacker.write(&bytes[..bytes.len() - 1]).await;
-                attackers.push(attacker);
-            }
+        for _ in 0..connections {
+            let (mut attacker, bytes) = (harness.dial().await, post(&vec![1; length]));
+            let _ = attacker.0.write_all(&bytes[..bytes.len() - 1]).await;
+            attackers.push(attacker);
         }
-        assert!((MEMORY * 9 / 10..=MEMORY).contains(&memory.used()), "{length} bytes: {}", memory.used());
-        let mut honest = harness.open().await;
-        honest.send(&vec![b'h'; 40_000]).await;
-        assert!(honest.message().await.starts_with(b"re: hhh"), "{length} bytes");
-        assert_eq!(harness.dial().await.post(&[], &vec![b'h'; 40_000]).await.status, 200, "{length} bytes");
+        assert!((MEMORY / 2..MEMORY * 3 / 4).contains(&memory.used()), "{length} bytes: {}", memory.used());
+        let mut honest = Client(harness.connect("192.0.2.200:1".parse().unwrap()).await);
+        assert_eq!(honest.post(&[], &vec![b'h'; 400_000]).await.status, 200, "{length} bytes");
         assert!(passed(start) < Duration::from_secs(1), "{length} bytes: {:?}", passed(start));
-        assert!(memory.used() <= MEMORY, "{length} bytes: {}", memory.used());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn message_evicted_from_memory_gets_an_error_when_it_continues() {
-    let limits = Limits { unfinished_bytes: 100_000, message_bytes: 50_000, ..Limits::default() };
-    let harness = Harness::new(limits);
-    let large = vec![1; 50_000];
-    let (mut socket, mut poll) = (harness.open().await, harness.dial().await);
-    for (client, bytes) in [(&mut socket, &frame(0x82, &large)), (&mut poll, &post(&large))] {
-        client.write(&bytes[..40_000]).await;
-    }
-    let mut newer = harness.open().await;
-    newer.write(&frame(0x82, &large)[..40_000]).await;
-    socket.write(&[1]).await;
-    assert_eq!(socket.receive().await, Frame::Close(Some(1008)));
-    poll.write(&[1]).await;
-    let response = poll.response().await;
+async fn client_without_memory_is_told_to_retry_later() {
+    let harness = Harness::new(Limits { memory: MemoryBudget::new(100_000), ..Limits::default() });
+    let large = vec![1; 100_000];
+    let mut socket = harness.open().await;
+    socket.write(&frame(0x82, &large)).await;
+    assert_eq!(socket.receive().await, Frame::Close(Some(1013)));
+    let response = harness.dial().await.post(&[], &large).await;
     assert_eq!(response.status, 503);
     assert!((30..=60).contains(&response.retry_after()), "THR-05");
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_without_a_credential_are_limited_and_the_oldest_gives_way() {
+    let harness = Harness::new(Limits { unauthenticated: 5, ..Limits::default() });
+    let mut agent = harness.dial().await;
+    assert_eq!(agent.post(&[], b"poll").await.status, 200);
+    let mut strangers = Vec::new();
+    for _ in 0..20 {
+        let mut stranger = harness.dial().await;
+        stranger.write(b"POST /v1/opamp HTTP/1.1\r\n").await;
+        strangers.push(stranger);
+    }
+    let start = Instant::now();
+    assert_eq!(strangers[14].0.read(&mut [0]).await.unwrap(), 0);
+    assert_eq!(harness.shared.limiter.state().0, 5 + 1);
+    assert_eq!((agent.post(&[], b"poll").await.status, passed(start)), (200, Duration::ZERO));
 }
 
 #[tokio::test(start_paused = true)]
@@ -182,7 +186,8 @@ async fn unread_response_closes_the_connection_but_slow_readers_receive_it() {
 
 #[tokio::test(start_paused = true)]
 async fn unread_compressed_responses_stay_within_the_memory_limit() {
-    let harness = Harness::new(Limits { unfinished_bytes: 4 << 20, message_bytes: 1 << 20, ..Limits::default() });
+    let harness =
+        Harness::new(Limits { memory: MemoryBudget::new(4 << 20), message_bytes: 1 << 20, ..Limits::default() });
     let noise: Vec<u8> =
         std::iter::successors(Some(1_u64), |state| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1)))
             .map(|state| state.to_be_bytes()[0])
@@ -208,12 +213,13 @@ async fn unread_compressed_responses_stay_within_the_memory_limit() {
     while !harness.shared.tasks.is_empty() {
         sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(harness.shared.message_memory.used(), 0, "all memory is released");
+    assert_eq!(harness.shared.limits.memory.used(), 0, "all memory is released");
 }
 
 #[tokio::test(start_paused = true)]
 async fn announced_but_unsent_messages_delay_no_other_client() {
-    let harness = Harness::new(Limits { unfinished_bytes: 1 << 20, message_bytes: 1 << 20, ..Limits::default() });
+    let harness =
+        Harness::new(Limits { memory: MemoryBudget::new(2 << 20), message_bytes: 1 << 20, ..Limits::default() });
     let mut announcing = Vec::new();
     for _ in 0..8 {
         let mut client = harness.open().await;
@@ -310,7 +316,7 @@ enum Leaves {
 }
 
 async fn meet(pieces: Vec<(Vec<u8>, u64)>, leaves: Leaves) {
-    let limits = Limits { unfinished_bytes: 60_000, message_bytes: 40_000, ..Limits::default() };
+    let limits = Limits { memory: MemoryBudget::new(120_000), message_bytes: 40_000, ..Limits::default() };
     let mut harness = Harness::new(limits);
     let mut client = harness.dial().await;
     for (piece, milliseconds) in pieces {
@@ -333,7 +339,7 @@ async fn meet(pieces: Vec<(Vec<u8>, u64)>, leaves: Leaves) {
     harness.shared.tasks.close();
     harness.shared.tasks.wait().await;
     while harness.seen.try_recv().is_ok() {}
-    assert_eq!(harness.shared.message_memory.used(), 0, "memory");
+    assert_eq!(harness.shared.limits.memory.used(), 0, "memory");
     assert_eq!(harness.shared.metrics.handshakes_waiting.get(), 0, "turns");
     assert_eq!(harness.shared.limiter.state(), (0, harness.shared.limits.unreported), "connections");
 }

@@ -3,21 +3,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::{AgentsCall, Harness, Limits, UID, passed};
+use super::{AgentsCall, Harness, Limits, UID, buffer, passed};
 use crate::{
     ConnectionTransport,
     http::compression::{deflate, inflate},
-    listener_state::ListenerState,
 };
 
-async fn gzip(shared: &ListenerState, body: &[u8]) -> Vec<u8> {
-    deflate([body, &[]], &shared.compression_permits).await.unwrap()
+async fn gzip(body: &[u8]) -> Vec<u8> {
+    deflate(&Bytes::copy_from_slice(body).into(), buffer(usize::MAX), async {}).await.unwrap().into()
 }
 
-async fn gunzip(shared: &ListenerState, body: &[u8]) -> Bytes {
-    let mut received = shared.new_message();
-    received.append(body).unwrap();
-    inflate(received, shared.new_message(), &shared.compression_permits).await.unwrap()
+async fn gunzip(body: &[u8]) -> Bytes {
+    inflate(body, buffer(usize::MAX), async {}).await.unwrap()
 }
 
 fn small() -> Limits {
@@ -43,8 +40,8 @@ async fn http_post_gets_exactly_one_reply_message() {
 #[tokio::test(start_paused = true)]
 async fn rate_limit_counts_compressed_bytes_without_content() {
     let harness = Harness::new(Limits { messages_per_second: 1, message_burst: 1, ..Limits::default() });
-    let empty = gzip(&harness.shared, b"").await;
-    let body = [empty.repeat(10 * 4096 / empty.len()), gzip(&harness.shared, b"report").await].concat();
+    let empty = gzip(b"").await;
+    let body = [empty.repeat(10 * 4096 / empty.len()), gzip(b"report").await].concat();
     let (mut client, start) = (harness.dial().await, Instant::now());
     for _ in 0..2 {
         assert_eq!(client.post(&["Content-Encoding: gzip"], &body).await.status, 200);
@@ -57,12 +54,12 @@ async fn http_supports_gzip_requests_and_responses() {
     // HTTP-08, HTTP-11
     let harness = Harness::new(Limits::default());
     let mut client = harness.dial().await;
-    let body = gzip(&harness.shared, b"compressed").await;
+    let body = gzip(b"compressed").await;
     let response = client.post(&["Content-Encoding: gzip", "Accept-Encoding: gzip"], &body).await;
     assert_eq!(response.status, 200);
     assert_eq!(response.header("content-encoding"), Some("gzip"));
     assert_eq!(response.header("content-type"), Some("application/x-protobuf"));
-    assert_eq!(gunzip(&harness.shared, &response.body).await, "re: compressed");
+    assert_eq!(gunzip(&response.body).await, "re: compressed");
     let response = client.post(&["Content-Encoding: identity", "Accept-Encoding: gzip;q=0"], b"plain").await;
     assert_eq!((response.header("content-encoding"), &response.body[..]), (None, &b"re: plain"[..]));
 }
@@ -111,7 +108,7 @@ async fn rejected_credential_gets_an_authentication_challenge() {
 async fn an_oversized_message_gets_413() {
     // AMB-22, HTTP-09
     let harness = Harness::new(small());
-    let bomb = gzip(&harness.shared, &vec![0; 100_000]).await;
+    let bomb = gzip(&vec![0; 100_000]).await;
     assert!(bomb.len() < 1_000, "the bomb itself is within the limit");
     let mut chunked = harness.dial().await;
     chunked

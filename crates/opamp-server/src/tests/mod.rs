@@ -23,7 +23,7 @@ use std::{
 use ::http::HeaderMap;
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
-use opamp::{InstanceUid, session::Outbound, shares::ShareKey, time::Now, violation::Violation};
+use opamp::{InstanceUid, memory::MemoryBudget, session::Outbound, shares::ShareKey, time::Now, violation::Violation};
 use parking_lot::Mutex;
 use tokio::{
     io::{DuplexStream, duplex},
@@ -35,6 +35,7 @@ use super::{
     Agents, AuthenticatedClient, Connection, ConnectionAction, ConnectionRefusal, Endpoint, Exchange, Limits,
     ListenerMetrics, Peer, Protection, Proxies, accept::serve, listener_state::ListenerState,
 };
+use crate::message_buffer::MessageBuffer;
 
 const UID: &str = "0190a0b0-c0d0-7000-8000-00000000abcd";
 
@@ -77,7 +78,8 @@ impl Echo {
     }
 
     fn exchange(&self, text: &[u8]) -> Exchange {
-        let outbound = Outbound { head: Bytes::copy_from_slice(text), tail: self.tail.lock().clone() };
+        let outbound =
+            Outbound { head: Bytes::copy_from_slice(text), tail: self.tail.lock().iter().cloned().collect() };
         Exchange { send: vec![outbound], ..Exchange::default() }
     }
 }
@@ -230,4 +232,9 @@ pub(super) fn peer() -> Peer {
 /// Returns how much the clock has advanced since then.
 fn passed(since: tokio::time::Instant) -> Duration {
     since.elapsed()
+}
+
+/// Returns an empty message whose client has no limit.
+pub(super) fn buffer(limit: usize) -> MessageBuffer {
+    MessageBuffer::new(&MemoryBudget::unlimited().account(ShareKey::default()), limit)
 }

@@ -159,6 +159,11 @@ impl RecordLayer {
         &self.unsent
     }
 
+    /// Returns the memory of all buffers in bytes.
+    pub fn buffered_bytes(&self) -> usize {
+        self.incomplete.capacity() + self.unread.capacity() + self.unsent.capacity()
+    }
+
     /// Removes the first `length` bytes of [`Self::unsent`].
     pub fn mark_sent(&mut self, length: usize) {
         self.unsent = self.unsent[length..].to_vec();

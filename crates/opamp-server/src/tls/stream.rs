@@ -2,13 +2,14 @@
 
 use std::{
     future::poll_fn,
-    io::{ErrorKind, IoSlice, Result},
+    io::{Error, ErrorKind, IoSlice, Result},
     mem::MaybeUninit,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
 };
 
+use opamp::memory::{MemoryAccount, Reservation};
 use rustls::{HandshakeKind, server::UnbufferedServerConnection};
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -28,11 +29,21 @@ pub struct TlsConnection<S> {
     pub(super) stream: S,
     /// Boxed, because it has more than a kilobyte and a future reserves space for every move of it.
     records: Box<RecordLayer>,
+    /// Pays for the buffers of `records`. `None` until the client is authenticated.
+    reservation: Option<Box<Reservation>>,
 }
 
 impl<S: Stream> TlsConnection<S> {
     pub(super) fn new(stream: S, connection: UnbufferedServerConnection) -> Self {
-        Self { stream, records: Box::new(RecordLayer::new(connection)) }
+        Self { stream, records: Box::new(RecordLayer::new(connection)), reservation: None }
+    }
+
+    /// Pays for the buffers before the task waits: the peer decides how long they stay.
+    fn pay_while_pending<T>(&mut self, poll: Poll<Result<T>>) -> Poll<Result<T>> {
+        if let (Poll::Pending, Some(reservation)) = (&poll, &mut self.reservation) {
+            reservation.resize_in_transit(self.records.buffered_bytes()).map_err(Error::other)?;
+        }
+        poll
     }
 
     /// Performs the handshake, whose `first` bytes were already read.
@@ -58,7 +69,8 @@ impl<S: Stream> TlsConnection<S> {
     fn poll_receive(&mut self, context: &mut Context<'_>, plaintext: &mut ReadBuf<'_>) -> Poll<Result<()>> {
         let mut storage = [const { MaybeUninit::uninit() }; READ_BYTES];
         let mut buffer = ReadBuf::uninit(&mut storage);
-        ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
+        let read = Pin::new(&mut self.stream).poll_read(context, &mut buffer);
+        ready!(self.pay_while_pending(read))?;
         if buffer.filled().is_empty() {
             // Without `close_notify`, an attacker may have truncated the data (RFC 8446 §6.1).
             return Poll::Ready(Err(ErrorKind::UnexpectedEof.into()));
@@ -70,12 +82,19 @@ impl<S: Stream> TlsConnection<S> {
     /// Writes all unsent records to the stream.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
         while !self.records.unsent().is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(context, self.records.unsent()))? {
+            let written = Pin::new(&mut self.stream).poll_write(context, self.records.unsent());
+            match ready!(self.pay_while_pending(written))? {
                 0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
                 length => self.records.mark_sent(length),
             }
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: Stream> Stream for TlsConnection<S> {
+    fn charge_to(&mut self, account: &MemoryAccount) {
+        self.reservation = Some(Box::new(account.empty()));
     }
 }
 

@@ -37,21 +37,21 @@ impl Outgoing {
     /// Returns the encoded frame. Does not copy a tail that many agents share.
     pub fn into_buffer(self) -> impl Buf + Send {
         let start: &[u8] = if matches!(self, Self::Message(_)) { &[frame::HEADER] } else { &[] };
-        let (opcode, head, tail) = match self {
-            Self::Message(Outbound { head, tail }) => (0x2, head, tail.unwrap_or_default()),
-            Self::Ping(payload) => (0x9, payload, Bytes::new()),
-            Self::Pong(payload) => (0xa, payload, Bytes::new()),
+        let (opcode, payload) = match self {
+            Self::Message(message) => (0x2, message),
+            Self::Ping(payload) => (0x9, payload.into()),
+            Self::Pong(payload) => (0xa, payload.into()),
             Self::Close(reason) => {
                 let (code, _, text) = reason.description();
-                (0x8, [&code.to_be_bytes()[..], text.as_bytes()].concat().into(), Bytes::new())
+                (0x8, Bytes::from([&code.to_be_bytes()[..], text.as_bytes()].concat()).into())
             }
             Self::CloseReply(code) => {
                 let payload = code.map_or_else(Bytes::new, |code| Bytes::copy_from_slice(&code.to_be_bytes()));
-                (0x8, payload, Bytes::new())
+                (0x8, payload.into())
             }
-            Self::Rest(bytes) => return Cursor::new([0; 11]).take(0).chain(bytes).chain(Bytes::new()),
+            Self::Rest(bytes) => return Cursor::new([0; 11]).take(0).chain(Outbound::from(bytes)),
         };
-        frame_start(opcode, start, head.len() + tail.len()).chain(head).chain(tail)
+        frame_start(opcode, start, payload.size()).chain(payload)
     }
 }
 
@@ -89,7 +89,10 @@ mod tests {
     }
 
     fn message(head: &[u8], tail: Option<&[u8]>) -> Outgoing {
-        Outgoing::Message(Outbound { head: Bytes::copy_from_slice(head), tail: tail.map(Bytes::copy_from_slice) })
+        Outgoing::Message(Outbound {
+            head: Bytes::copy_from_slice(head),
+            tail: tail.map(Bytes::copy_from_slice).into_iter().collect(),
+        })
     }
 
     #[test]

@@ -6,10 +6,10 @@ use std::{collections::VecDeque, sync::Arc, time::Instant};
 use bytes::Bytes;
 use opamp::{
     frame::{HEADER, strip_header},
+    memory::Reservation,
     time::{Now, TokenBucket},
     violation::{Violation, ViolationCounter},
 };
-use thin_vec::ThinVec;
 
 use super::{
     decoder::{Decoder, Event, read_short_message},
@@ -21,7 +21,9 @@ use crate::{
     connection_limiter::SharePermit,
     limits::message_cost,
     listener_state::ListenerState,
+    message_buffer::MessageBuffer,
     metrics::GaugeGuard,
+    work::without_stalling,
 };
 
 /// Frames that may wait to be written before the server stops reading: it does no work for a peer that does not read.
@@ -42,8 +44,10 @@ pub struct WebSocketState {
     pub open: Option<(SharePermit, GaugeGuard)>,
     /// Exists only while a frame or a message is incomplete, with the time when it started.
     decoder: Option<Box<(Decoder, Instant)>>,
-    /// Received bytes that the server decodes when the connection is no longer paused; at most one read.
-    unread: ThinVec<u8>,
+    /// Received bytes that wait for the turn of the client; at most one read.
+    unread: Bytes,
+    /// Pays for the connection.
+    reservation: Reservation,
     #[expect(clippy::box_collection, reason = "an idle connection has no frames to send")]
     outgoing: Option<Box<VecDeque<Outgoing>>>,
     bucket: TokenBucket,
@@ -78,11 +82,18 @@ pub enum WebSocketClosure {
 
 impl WebSocketState {
     /// Creates the state of a new WebSocket that has not reported yet.
-    pub fn new(shared: Arc<ListenerState>, connection: Arc<Connection>, unreported: SharePermit, now: Now) -> Self {
+    pub fn new(
+        shared: Arc<ListenerState>,
+        connection: Arc<Connection>,
+        unreported: SharePermit,
+        reservation: Reservation,
+        now: Now,
+    ) -> Self {
         Self {
             open: None,
             decoder: None,
-            unread: ThinVec::new(),
+            unread: Bytes::new(),
+            reservation,
             outgoing: None,
             bucket: TokenBucket::default(),
             violations: None,
@@ -123,13 +134,16 @@ impl WebSocketState {
         self.outgoing.get_or_insert_default().push_back(Outgoing::Rest(Bytes::copy_from_slice(rest)));
     }
 
-    /// Handles received bytes.
+    /// Stores received bytes for [`Self::work`].
     pub fn receive_bytes(&mut self, bytes: &[u8], now: Now) {
         self.shared.websocket_traffic.received(bytes.len());
         self.last_received = now.instant;
         self.ping_sent_at = None;
-        let rest = self.decode(bytes, now);
-        self.unread.extend_from_slice(rest);
+        let mut unread = MessageBuffer::new(self.reservation.account(), bytes.len());
+        match unread.append(bytes) {
+            Ok(()) => self.unread = unread.finish(),
+            Err(_) => self.close(WebSocketClosure::ByServer(CloseReason::OverBudget)),
+        }
     }
 
     /// Returns whether the server should read more bytes.
@@ -152,13 +166,27 @@ impl WebSocketState {
         self.queued_frames() > 0
     }
 
-    /// Handles bytes that were deferred. To be called after frames were written.
-    pub fn resume(&mut self, now: Now) {
-        if self.unread.is_empty() || !self.is_ready() {
-            return;
+    /// Returns whether the connection needs a turn for [`Self::work`].
+    pub fn has_work(&self) -> bool {
+        self.connection.is_woken() || self.has_readable_bytes()
+    }
+
+    fn has_readable_bytes(&self) -> bool {
+        !self.unread.is_empty() && self.is_ready()
+    }
+
+    /// Creates the messages that [`Connection::wake`] has announced, and handles at most one received message.
+    pub fn work(&mut self, now: Now) {
+        if self.connection.take_wake() {
+            let exchange = self.shared.agents.pending_messages(&self.connection, now);
+            self.apply(exchange, now);
         }
-        let unread = std::mem::take(&mut self.unread);
-        self.unread = self.decode(&unread, now).into();
+        if self.has_readable_bytes() {
+            let unread = std::mem::take(&mut self.unread);
+            let rest = self.decode(&unread, now);
+            self.unread = unread.slice_ref(rest);
+        }
+        self.handle_signals();
     }
 
     /// Ends the WebSocket, unless it has already ended.
@@ -166,15 +194,11 @@ impl WebSocketState {
         self.closure.get_or_insert(closure);
     }
 
-    /// Handles the signals that other tasks sent through [`Connection`].
-    pub fn handle_signals(&mut self, now: Now) {
+    /// Handles the signals from other tasks that need no turn: [`Connection::ping`] and [`Connection::close`].
+    pub fn handle_signals(&mut self) {
         if self.connection.take_ping() && !self.awaits_pong {
             self.outgoing.get_or_insert_default().push_back(Outgoing::Ping(Bytes::from_static(REQUESTED_PING)));
             self.awaits_pong = true;
-        }
-        if self.connection.take_wake() {
-            let exchange = self.shared.agents.pending_messages(&self.connection, now);
-            self.apply(exchange, now);
         }
         if let Some(reason) = self.connection.close_reason() {
             self.close(WebSocketClosure::ByServer(reason));
@@ -212,32 +236,30 @@ impl WebSocketState {
         }
         if passed(self.paused_until) {
             self.paused_until = None;
-            self.resume(now);
         }
     }
 
-    /// Decodes bytes until there are none left or the connection must pause. Returns the remaining bytes.
+    /// Decodes bytes until one event is complete, and handles it. Returns the remaining bytes.
     fn decode<'a>(&mut self, mut bytes: &'a [u8], now: Now) -> &'a [u8] {
         let limit = self.shared.limits.message_bytes.saturating_add(LONGEST_HEADER);
-        let (mut decoder, mut started_at) = self
+        let (mut decoder, started_at) = self
             .decoder
             .take()
-            .map_or_else(|| (Decoder::new(limit, &self.shared.message_memory), now.instant), |it| *it);
-        while !bytes.is_empty() && self.is_ready() {
-            match decoder.decode(&mut bytes) {
-                Ok(Some(event)) => self.handle_event(event, now),
-                Ok(None) => {}
-                Err(fault) => {
-                    let (reason, rule) = fault.close_reason();
-                    if let Some(rule) = rule {
-                        self.shared.metrics.record_violation(rule);
-                    }
-                    tracing::debug!(remote = %self.connection.remote, %fault, "closing a WebSocket after an invalid frame");
-                    self.close(WebSocketClosure::ByServer(reason));
+            .map_or_else(|| (Decoder::new(limit, self.reservation.account()), now.instant), |it| *it);
+        let mut event = Ok(None);
+        while !bytes.is_empty() && matches!(event, Ok(None)) {
+            event = decoder.decode(&mut bytes);
+        }
+        match event {
+            Ok(Some(event)) => self.handle_event(event, now),
+            Ok(None) => {}
+            Err(fault) => {
+                let (reason, rule) = fault.close_reason();
+                if let Some(rule) = rule {
+                    self.shared.metrics.record_violation(rule);
                 }
-            }
-            if !decoder.is_incomplete() {
-                started_at = now.instant;
+                tracing::debug!(remote = %self.connection.remote, %fault, "closing a WebSocket after an invalid frame");
+                self.close(WebSocketClosure::ByServer(reason));
             }
         }
         self.decoder = decoder.is_incomplete().then(|| Box::new((decoder, started_at)));
@@ -265,7 +287,8 @@ impl WebSocketState {
         self.shared.websocket_traffic.messages_received.inc();
         match strip_header(message) {
             Ok(payload) => {
-                let exchange = self.shared.agents.receive(&self.connection, payload, now);
+                let exchange =
+                    without_stalling(payload.len(), || self.shared.agents.receive(&self.connection, payload, now));
                 self.apply(exchange, now);
             }
             Err(violation) => self.refuse(&violation, now),
@@ -368,8 +391,9 @@ mod tests {
             let connection =
                 harness.shared.connection(ConnectionTransport::WebSocket, Arc::new(Anonymous), &peer());
             let unreported = harness.shared.limiter.unreported(ShareKey::default()).unwrap();
+            let reservation = harness.shared.account(connection.share).empty();
             let mut time = now();
-            let mut state = WebSocketState::new(Arc::clone(&harness.shared), connection, unreported, time);
+            let mut state = WebSocketState::new(Arc::clone(&harness.shared), connection, unreported, reservation, time);
             for (piece, milliseconds) in pieces {
                 time.instant += Duration::from_millis(milliseconds);
                 state.expire(time);
@@ -378,7 +402,7 @@ mod tests {
                 }
                 if reads {
                     while state.next_outgoing().is_some() {}
-                    state.resume(time);
+                    state.work(time);
                 }
                 prop_assert!(state.unread.len() <= piece.len().max(400));
                 // The last event may exceed the limit. A keep-alive ping and messages that are due can follow.

@@ -60,7 +60,9 @@ pub fn serve<S: Stream>(mut socket: WebSocket<S>) -> impl Future<Output = ()> {
                 if let Some(closure) = socket.state.closure {
                     break closure;
                 }
-                if let Err(error) = next_event(&mut socket, timers.as_mut()).await {
+                if socket.state.has_work() {
+                    Box::pin(work(&mut socket.state)).await;
+                } else if let Err(error) = next_event(&mut socket, timers.as_mut()).await {
                     tracing::debug!(remote = %socket.state.connection.remote, %error, "WebSocket connection failed");
                     socket.state.close(WebSocketClosure::Lost);
                 }
@@ -120,7 +122,7 @@ fn next_event<S: Stream>(
         }
         state.connection.register(context.waker());
         if state.connection.is_signalled() {
-            state.handle_signals(now());
+            state.handle_signals();
         } else if state.closes_at.is_none() && timers.drain_started.poll(context).is_ready() {
             state.closes_at = Some(Box::new(state.shared.drain.closing_time(now().instant)));
         } else if poll_deadline(timers.deadline, state.deadline(), context).is_ready() {
@@ -187,7 +189,18 @@ fn write_now<'f, S: Stream>(
     Ok((!is_sent).then(|| &frame[written..]))
 }
 
-/// Writes all queued frames, and the replies to messages that were deferred in the meantime.
+/// Waits for the turn of the client, and does one piece of work. A connection that must close does not wait for long.
+async fn work(state: &mut WebSocketState) {
+    let (shared, connection) = (Arc::clone(&state.shared), Arc::clone(&state.connection));
+    let overdue = tokio::select! {
+        biased;
+        () = shared.turns.run(connection.share, || state.work(now())) => return,
+        reason = close_timeout(Arc::clone(&connection), &shared) => reason,
+    };
+    state.close(WebSocketClosure::ByServer(overdue));
+}
+
+/// Writes all queued frames.
 async fn flush<S: Stream>(WebSocket { stream, state }: &mut WebSocket<S>) -> Result<(), WebSocketClosure> {
     let shared = &Arc::clone(&state.shared);
     let mut overdue = pin!(close_timeout(Arc::clone(&state.connection), shared));
@@ -196,9 +209,6 @@ async fn flush<S: Stream>(WebSocket { stream, state }: &mut WebSocket<S>) -> Res
             biased;
             written = write(stream, outgoing, shared) => written?,
             reason = &mut overdue => return Err(WebSocketClosure::Aborted(reason)),
-        }
-        if !state.has_outgoing() {
-            state.resume(now());
         }
     }
     Ok(())

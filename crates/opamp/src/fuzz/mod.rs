@@ -39,6 +39,9 @@ pub fn message(input: &[u8]) {
 #[cfg(test)]
 #[path = "../../../../fuzz/corpus_runner.rs"]
 mod corpus_runner;
+#[cfg(test)]
+#[path = "../../../../fuzz/cost.rs"]
+pub(crate) mod cost;
 
 #[cfg(test)]
 mod tests {

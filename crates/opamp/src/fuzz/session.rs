@@ -59,10 +59,9 @@ pub fn session(mut input: &[u8]) {
 }
 
 fn numbered_message(number: u8) -> OneTimeMessage {
-    match number % 4 {
+    match number % 3 {
         0 => OneTimeMessage::NewUid,
-        1 => OneTimeMessage::Reidentify(InstanceUid::from_wire(&[0x0c; 16]).unwrap()),
-        2 => OneTimeMessage::Restart,
+        1 => OneTimeMessage::Restart,
         _ => OneTimeMessage::Custom(CustomMessage::default()),
     }
 }
@@ -98,7 +97,7 @@ fn receive(session: &mut Session, fields: &[u8], sender: u8, offer: &Offer, now:
 
 fn check_messages(effects: Effects, session: &Session) {
     for (channel, outbound) in effects.send {
-        let message = ServerToAgent::decode(&*[outbound.head, outbound.tail.unwrap_or_default()].concat()).unwrap();
+        let message = ServerToAgent::decode(outbound).unwrap();
         assert_eq!(*message.instance_uid, UID, "S2A-03");
         let has_offer = message.remote_config.is_some() || message.connection_settings.is_some();
         assert!(!has_offer || session.channel() == Some(channel), "AMB-14: only the agent gets offers");

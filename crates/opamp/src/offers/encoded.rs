@@ -5,6 +5,8 @@ use std::{fmt, time::Duration};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
+use crate::memory::Reservation;
+
 /// SHA-256 of exactly what one agent gets in an offer (CFG-08, CON-05, AMB-25, AMB-35).
 ///
 /// The hash covers secrets. Anyone who sees the hash and knows the rest of the offer can test guesses, so the secrets
@@ -75,6 +77,7 @@ impl fmt::Debug for OfferHash {
 }
 
 /// An offer of one kind, encoded once and shared by all agents that get it.
+#[derive(Clone)]
 pub struct EncodedOffer {
     /// The hash in the offer, which the agent repeats in its reports.
     pub hash: OfferHash,
@@ -83,6 +86,20 @@ pub struct EncodedOffer {
     pub encoded: Bytes,
     /// The heartbeat interval, if the offer sets one. Zero disables heartbeats (HB-03).
     pub heartbeat: Option<Duration>,
+}
+
+impl EncodedOffer {
+    /// Returns the memory of the offer in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        256 + self.encoded.len()
+    }
+
+    /// Keeps a reservation until the offer and all messages with it are dropped.
+    #[must_use]
+    pub fn paid_by(self, reservation: Reservation) -> Self {
+        Self { encoded: reservation.attach(self.encoded), ..self }
+    }
 }
 
 impl fmt::Debug for EncodedOffer {

@@ -16,6 +16,7 @@ use crate::{
         AgentCapabilities as Capability, AgentToServer, DownloadableFile, PackageAvailable, PackageStatus,
         PackageStatusEnum, PackageStatuses, PackagesAvailable, RemoteConfigStatuses, ServerCapabilities, ServerToAgent,
     },
+    reports::text_bytes,
     text::{ERROR_LIMIT, shorten},
 };
 
@@ -141,6 +142,10 @@ pub struct PackageReport {
 }
 
 impl PackageReports {
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let texts = self.0.iter().flat_map(|it| [&it.name, &it.installed_version, &it.offered_version, &it.error]);
+        texts.map(|text| text_bytes(text)).sum()
+    }
     /// Truncates a report. Offered packages come first, so that local packages cannot displace them.
     fn new(statuses: &PackageStatuses) -> Self {
         let mut packages: Vec<_> = statuses.packages.iter().collect();

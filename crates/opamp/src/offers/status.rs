@@ -2,7 +2,10 @@
 
 use jiff::Timestamp;
 
-use crate::text::{ERROR_LIMIT, shorten};
+use crate::{
+    reports::text_bytes,
+    text::{ERROR_LIMIT, shorten},
+};
 
 /// Maximum length of a stored hash in bytes.
 pub(crate) const HASH_LIMIT: usize = 64;
@@ -21,6 +24,10 @@ pub struct OfferStatus {
 }
 
 impl OfferStatus {
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let errors = self.report.iter().map(|it| &it.error).chain(self.failed.iter().map(|it| &it.error));
+        errors.map(|error| HASH_LIMIT + text_bytes(error)).sum()
+    }
     /// Returns the status after a new report. The times do not change while the agent reports the same.
     pub(crate) fn updated(&self, (hash, state, error): WireStatus<'_>, now: Timestamp) -> Self {
         let hash: Vec<u8> = hash.iter().copied().take(HASH_LIMIT).collect();

@@ -23,6 +23,11 @@ impl AttributeMap {
         self.pairs().find(|(other, _)| *other == key).map(|(_, value)| value)
     }
 
+    /// Returns the memory of the map in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        128 + self.0.text.capacity() + self.0.lengths.capacity() * size_of::<(usize, usize)>()
+    }
+
     /// Iterates over the keys and their values.
     #[must_use]
     pub fn pairs(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {

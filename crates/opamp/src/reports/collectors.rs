@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use prost::Message as _;
 
+use super::text_bytes;
 use crate::{
     messages::{AgentConfigFile, AgentToServer, ComponentHealth, ServerToAgent},
     offers::{EncodedOffer, OfferHash},
@@ -51,6 +52,10 @@ pub struct CollectorHealth {
 }
 
 impl BridgedCollectors {
+    pub(super) fn memory_bytes(&self) -> usize {
+        let health = self.health.iter().flat_map(|it| [&it.name, &it.status]);
+        health.chain(self.managed.iter().flatten()).map(|text| text_bytes(text)).sum()
+    }
     /// Applies a report. Returns whether the effective configuration is outdated: if a user creates or deletes a
     /// collector, the bridge updates only its health.
     pub(crate) fn update(&mut self, message: &AgentToServer, now: Instant) -> bool {

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-use super::{attribute_map::AttributeMap, attributes::collect};
+use super::{attribute_map::AttributeMap, attributes::collect, text_bytes};
 use crate::{
     messages::ComponentHealth,
     text::{ERROR_LIMIT, shorten, truncate},
@@ -36,6 +36,16 @@ pub struct Health {
     pub unhealthy_components: Vec<UnhealthyComponent>,
     /// The number of other unhealthy components.
     pub unhealthy_left_out: u32,
+}
+
+impl Health {
+    pub(super) fn memory_bytes(&self) -> usize {
+        let components = &self.unhealthy_components;
+        let texts = components.iter().flat_map(|it| [&*it.path, &*it.status, &*it.last_error]);
+        let attributes = components.iter().map(|it| &it.attributes).chain([&self.attributes]).flatten();
+        texts.chain([&*self.status, &*self.last_error]).map(text_bytes).sum::<usize>()
+            + attributes.map(AttributeMap::memory_bytes).sum::<usize>()
+    }
 }
 
 /// An unhealthy component.

@@ -10,7 +10,6 @@ use super::{
     reply::{MessageRefusal, Outbound, ServerMessageFields, assign_new_uid, refuse},
 };
 use crate::{
-    InstanceUid,
     channel::Channel,
     messages::{AgentToServer, CustomMessage, ServerToAgent},
     offers::history::OfferTrigger,
@@ -22,8 +21,6 @@ use crate::{
 pub enum OneTimeMessage {
     /// A new instance UID, because another agent has the same one (DUP-03, S2A-04). It ends the session.
     NewUid,
-    /// This new instance UID, because a user has requested it (AMB-13). It ends the session.
-    Reidentify(InstanceUid),
     /// The refusal of a certificate request, with a reason for users that contains no secrets (CSR-07, AMB-29).
     CertificateRefusal(String),
     /// A custom message (CUS-06).
@@ -47,7 +44,7 @@ enum QueuePriority {
 impl OneTimeMessage {
     fn priority(&self) -> QueuePriority {
         match self {
-            Self::NewUid | Self::Reidentify(_) | Self::CertificateRefusal(_) => QueuePriority::Urgent,
+            Self::NewUid | Self::CertificateRefusal(_) => QueuePriority::Urgent,
             Self::Custom(_) => QueuePriority::Normal,
             Self::Restart => QueuePriority::Last,
         }
@@ -118,7 +115,6 @@ impl Session {
         let presence = self.presence?;
         let sender = Sender { channel: presence.channel, message: self.last_message, remote: presence.remote };
         Some(match &self.dequeue(QueuePriority::Urgent, trigger)? {
-            OneTimeMessage::Reidentify(to) => self.move_to(*to, sender, now, effects),
             OneTimeMessage::NewUid => {
                 let to = self.reidentify(sender, ReidentificationReason::Duplicate, now, effects);
                 self.mark_disconnected(SessionEnd::Reidentified, now, effects);
@@ -148,8 +144,7 @@ impl Session {
         match next.or_else(|| is_idle.then(|| self.dequeue(QueuePriority::Last, trigger))?) {
             Some(OneTimeMessage::Custom(message)) => added.custom_message = Some(message),
             Some(OneTimeMessage::Restart) => added = self.restart_command().unwrap_or(added),
-            Some(OneTimeMessage::NewUid | OneTimeMessage::Reidentify(_) | OneTimeMessage::CertificateRefusal(_))
-            | None => {}
+            Some(OneTimeMessage::NewUid | OneTimeMessage::CertificateRefusal(_)) | None => {}
         }
         self.free_empty_queue();
         (added != ServerToAgent::default()).then(|| Box::new(added))

@@ -1,8 +1,8 @@
 //! The only module that creates `ServerToAgent` messages: replies, pushes and refusals, for WebSocket and HTTP.
 
-use std::time::Duration;
+use std::{io::IoSlice, iter, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use prost::Message;
 
 use crate::{
@@ -30,20 +30,65 @@ pub struct Outbound {
     /// The instance UID and everything else that is only for this agent.
     pub head: Bytes,
     /// Encoded fields that many agents share. Protobuf messages can be concatenated.
-    pub tail: Option<Bytes>,
+    pub tail: Vec<Bytes>,
 }
 
 impl Outbound {
     /// Returns the size of the whole message in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
-        self.head.len() + self.tail.as_ref().map_or(0, Bytes::len)
+        self.head.len() + self.tail.iter().map(Bytes::len).sum::<usize>()
+    }
+
+    /// Returns the parts of the message in their order.
+    pub fn parts(&self) -> impl Iterator<Item = &[u8]> {
+        iter::once(&self.head).chain(&self.tail).map(AsRef::as_ref)
+    }
+
+    /// Returns a copy of the whole message.
+    #[must_use]
+    pub fn to_vec(&self) -> Vec<u8> {
+        self.parts().collect::<Vec<_>>().concat()
     }
 
     /// Returns whether the message contains only the instance UID, which takes 18 bytes (S2A-01).
     #[must_use]
     pub fn is_acknowledgement(&self) -> bool {
         self.head.starts_with(&[0x0a, 16]) && self.size() == 18
+    }
+}
+
+impl From<Bytes> for Outbound {
+    fn from(head: Bytes) -> Self {
+        Self { head, tail: Vec::new() }
+    }
+}
+
+/// Reads the message without copying the shared parts.
+impl Buf for Outbound {
+    fn remaining(&self) -> usize {
+        self.size()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.parts().find(|part| !part.is_empty()).unwrap_or_default()
+    }
+
+    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
+        let mut filled = 0;
+        for (slice, part) in slices.iter_mut().zip(self.parts().filter(|part| !part.is_empty())) {
+            *slice = IoSlice::new(part);
+            filled += 1;
+        }
+        filled
+    }
+
+    fn advance(&mut self, mut count: usize) {
+        for part in iter::once(&mut self.head).chain(&mut self.tail) {
+            let taken = count.min(part.len());
+            part.advance(taken);
+            count -= taken;
+        }
     }
 }
 
@@ -98,7 +143,7 @@ pub fn refuse(uid: Option<InstanceUid>, refusal: &MessageRefusal<'_>) -> Outboun
         error_response: Some(ServerErrorResponse { r#type: kind.into(), error_message, details }),
         ..ServerToAgent::default()
     };
-    Outbound { head: message.encode_to_vec().into(), tail: None }
+    Bytes::from(message.encode_to_vec()).into()
 }
 
 /// Creates the reply to a message that reached no session, because another agent has its instance UID. The sender must
@@ -146,9 +191,7 @@ impl ServerMessageFields {
         };
         let mut head = message.encode_to_vec();
         head.extend(one_time.as_ref().map(Message::encode_to_vec).unwrap_or_default());
-        let mut offers = offers.0.into_iter().flatten();
-        let tail = offers.next();
-        offers.for_each(|offer| head.extend_from_slice(&offer));
+        let tail = offers.0.into_iter().flatten().collect();
         let head = match one_time {
             Some(fields) => Bytes::from_owner(EncodedOneTimeMessage { head, _fields: fields }),
             None => head.into(),
@@ -186,7 +229,7 @@ mod tests {
         // S2A-01: 0A 10 and 16 bytes
         let outbound = ServerMessageFields::default().encode(uid());
         assert_eq!(outbound.head, [&[0x0a, 0x10][..], &UID].concat());
-        assert_eq!((outbound.tail, outbound.head.len()), (None, 18));
+        assert_eq!((outbound.tail, outbound.head.len()), (Vec::new(), 18));
     }
 
     #[test]

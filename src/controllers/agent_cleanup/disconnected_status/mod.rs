@@ -18,7 +18,7 @@ use crate::{
         enrollment::Approval,
         identity::Identity,
     },
-    fleets::{Assignment, AssignmentInput, EnrollingClient, FleetSnapshot},
+    fleets::{AssignmentInput, EnrollingClient, FleetSnapshot},
     kubernetes::leases::HolderIdentity,
 };
 
@@ -34,7 +34,6 @@ pub fn status_of_disconnected(
     let observed_generation = agent.metadata.generation.unwrap_or_default();
     let previous = AgentStatus { observed_generation, ..agent.status.clone()? };
     let mut status = status_without_session(&previous, gone, now)?;
-    status.commands.approved_as.take_if(|_| agent.spec.access.is_some());
     RequestedCommands { uid, spec: &agent.spec, now }.set_condition(&mut status, &previous.conditions);
     match agent.spec.access {
         Some(Access::Denied) => return Some(disconnected::access_denied(&status, AccessDenial::Denied, now)),
@@ -44,7 +43,7 @@ pub fn status_of_disconnected(
     let namespace = agent.namespace().unwrap_or_default();
     let status = match_again(uid, &namespace, status, fleets, now);
     let fleet = status.fleet.as_deref().and_then(|fleet| fleets.fleet(&namespace, fleet));
-    let is_approved = agent.spec.access.is_some() || status.commands.approved_as.is_some();
+    let is_approved = agent.spec.access.is_some();
     let waits = !is_approved && fleet.is_some_and(|fleet| fleet.enrollment.approval == Approval::Manual);
     Some(if waits {
         disconnected::pending(&status, &approval_command(&namespace, &uid), now)
@@ -90,9 +89,9 @@ fn match_again(
         find(&status.conditions, ConditionType::Matched).is_some_and(|it| it.status == ConditionStatus::True.as_str());
     // The Secret with the effective configuration is deleted together with the previous fleet.
     let without_secret = |status| disconnected::with_effective_config_detail(status, EffectiveConfigDetail::Hash);
-    match fleets.assign(&subject) {
+    match fleets.select(&subject) {
         // An agent moves to another namespace only when it connects again.
-        Assignment::Matched(fleet, _) if fleet.namespace == namespace => {
+        Ok((fleet, _)) if fleet.namespace == namespace => {
             let is_same_fleet = is_matched && status.fleet.as_ref() == Some(&fleet.name);
             let status = if is_same_fleet {
                 status
@@ -101,10 +100,8 @@ fn match_again(
             };
             disconnected::with_effective_config_detail(status, fleet.effective_config)
         }
-        Assignment::Matched(..) | Assignment::Unmatched(_) if is_matched => {
-            without_secret(disconnected::unmatched(&status, now))
-        }
-        Assignment::Matched(..) | Assignment::Unmatched(_) => status,
+        Ok(_) | Err(_) if is_matched => without_secret(disconnected::unmatched(&status, now)),
+        Ok(_) | Err(_) => status,
     }
 }
 

@@ -165,9 +165,6 @@ impl StepCriteria<'_> {
                 AgentVerdict::NotCounted
             } else if has_soaked(self.soak) {
                 AgentVerdict::Succeeded
-            } else if agent.has_left() && agent.requests.as_ref().is_some_and(|it| it.new_uid.is_some()) {
-                // The agent continues as the Agent of its new instance UID.
-                AgentVerdict::NotCounted
             } else {
                 late(left, "the agent disconnected after it was offered the update")
             };

@@ -1,10 +1,19 @@
 //! The files that a revision offers to an agent.
 
-use opamp::reports::AttributeMap;
+use std::iter;
+
+use opamp::{
+    memory::{MemoryBudget, decoded_json_bytes},
+    reports::AttributeMap,
+    shares::ShareKey,
+};
 use sha2::{Digest, Sha256};
 
 use super::*;
-use crate::revisions::revision::{ContentOrigin, RevisionValue};
+use crate::{
+    fuzz::cost,
+    revisions::revision::{ContentOrigin, RevisionValue},
+};
 
 fn file(name: &str, body: &str) -> RevisionFile {
     RevisionFile {
@@ -52,8 +61,8 @@ fn attributes(os: &str, host: &str) -> Attributes {
 }
 
 fn offer(revision: &LoadedRevision, os: &str, host: &str) -> OfferResult {
-    let uid = InstanceUid::from_wire(&[3; 16]).unwrap();
-    revision.offer(&uid, &attributes(os, host), SecretContent::Offered)
+    let uid = InstanceUid::from_wire(&[1; 16]).unwrap();
+    revision.files(&uid, &attributes(os, host), SecretContent::Offered, &MemoryAccount::unlimited()).offer.clone()
 }
 
 fn files(offer: &EncodedOffer) -> Vec<(String, String)> {
@@ -77,11 +86,43 @@ fn offer_contains_the_role_and_its_hash_covers_it() {
 }
 
 #[test]
-fn templates_cannot_produce_more_than_32_mib() {
-    let files = (0..34).map(|name| file(&name.to_string(), "{{ 'x' * 1000000 }}")).collect();
+fn templates_of_one_agent_cannot_produce_more_than_one_mib() {
+    let files = (0..2).map(|name| file(&name.to_string(), &"x".repeat(600_000))).collect();
     let revision = loaded(vec![RevisionEntry { template: TemplateMode::Jinja, ..entry("a", "", files) }]);
-    let offer = revision.offer(&InstanceUid::generate(), &Attributes::default(), SecretContent::Offered);
-    assert_eq!(offer.unwrap_err().to_string(), "the rendered files have more than 33554432 bytes");
+    let error = revision.offer(&InstanceUid::generate(), &Attributes::default(), SecretContent::Offered).unwrap_err();
+    assert!(error.to_string().ends_with("it renders to more than 1048576 bytes"), "{error}");
+}
+
+#[test]
+fn offers_above_the_share_of_a_client_are_refused_until_others_are_dropped() {
+    let revision = loaded(vec![jinja("a", &format!("# {{{{ agent.uid }}}} {}", "x".repeat(100_000)))]);
+    // The share is 680 kB.
+    let account = MemoryBudget::new(1_000_000).account(ShareKey::default());
+    let files = || revision.files(&InstanceUid::generate(), &Attributes::default(), SecretContent::Offered, &account);
+    let mut kept: Vec<_> = iter::repeat_with(files).take(6).collect();
+    assert!(kept.iter().all(|files| files.offer.is_ok()));
+    assert_eq!(files().offer.as_ref().err(), Some(&OfferError::OverBudget(OverBudget)));
+    kept.pop();
+    assert!(files().offer.is_ok());
+}
+
+#[test]
+fn loaded_revision_pays_for_at_least_the_memory_that_it_keeps() {
+    let secret = |body: String| RevisionFile { origin: ContentOrigin::Secret, ..file("a", &body) };
+    let lines: Vec<_> = (0..5_000).map(|number| format!("Token/{number:05}\n")).collect();
+    for (case, entry) in [
+        ("text", entry("a", "", vec![file("a", &"x".repeat(500_000))])),
+        ("tags", jinja("a", &"{{ agent.uid | trim }}".repeat(2_000))),
+        ("secrets", entry("a", "", vec![secret(lines.concat())])),
+    ] {
+        let canonical = Revision { entries: vec![entry], ..Revision::default() }.canonical();
+        let budget = MemoryBudget::unlimited();
+        let reservation = budget.account(ShareKey::default()).reserve(decoded_json_bytes(&canonical)).unwrap();
+        let load =
+            || LoadedRevision::load(RevisionHash::of(&[]), Revision::from_canonical(&canonical).unwrap(), reservation);
+        let (_revision, kept) = cost::kept_memory(load);
+        assert!((kept..4 * kept).contains(&budget.used()), "{case}: keeps {kept} bytes, pays for {}", budget.used());
+    }
 }
 
 #[test]

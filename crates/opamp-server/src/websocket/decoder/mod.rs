@@ -1,13 +1,14 @@
 //! Decodes the bytes of a client into messages.
 
-use std::{mem, sync::Arc};
+use std::mem;
 
 use bytes::Bytes;
+use opamp::memory::MemoryAccount;
 
 use self::WebSocketDecodeError::Protocol;
 use crate::{
     connection::CloseReason,
-    message_memory::{MessageBuffer, MessageMemory, StoreError},
+    message_buffer::{MessageBuffer, StoreError},
 };
 
 /// The length must have the shortest encoding, and 0 as the most significant bit (RFC 6455 §5.2).
@@ -22,7 +23,7 @@ const CONTROL_BYTES: u8 = 125;
 #[derive(Debug)]
 pub struct Decoder {
     limit: usize,
-    memory: Arc<MessageMemory>,
+    memory: MemoryAccount,
     stage: Stage,
     message: Option<Message>,
 }
@@ -86,13 +87,13 @@ pub enum Event {
     Close(Option<u16>),
 }
 
-/// Why a connection cannot continue: the client violates the framing, or its message has lost its memory.
+/// Why a connection cannot continue: the client violates the framing, or has no memory for its message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum WebSocketDecodeError {
     /// The client violates RFC 6455, §5 or §7.4.
     #[error("{0}")]
     Protocol(&'static str),
-    /// The message exceeds the size limit, or newer messages needed its memory.
+    /// The message exceeds the size limit, or the share of its client.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -104,15 +105,15 @@ impl WebSocketDecodeError {
         match self {
             Self::Protocol(_) => (CloseReason::ProtocolError, Some("WS-08")),
             Self::Store(StoreError::TooLarge(_)) => (CloseReason::TooLarge, Some("AMB-22")),
-            Self::Store(StoreError::OutOfMemory) => (CloseReason::MessageTimeout, None),
+            Self::Store(StoreError::OverBudget(_)) => (CloseReason::OverBudget, None),
         }
     }
 }
 
 impl Decoder {
     /// Creates a decoder for a new stream. A message may have `limit` bytes in all its frames together.
-    pub fn new(limit: usize, memory: &Arc<MessageMemory>) -> Self {
-        Self { limit, memory: Arc::clone(memory), stage: Stage::Head(FrameHeader::default()), message: None }
+    pub fn new(limit: usize, memory: &MemoryAccount) -> Self {
+        Self { limit, memory: memory.clone(), stage: Stage::Head(FrameHeader::default()), message: None }
     }
 
     /// Returns whether a frame or a message is incomplete.
@@ -170,7 +171,7 @@ impl Decoder {
             Opcode::Pong => Event::Pong(control.into()),
             Opcode::Close => Event::Close(close_code(&control)?),
             Opcode::Continuation | Opcode::Text | Opcode::Binary => match self.message.take() {
-                Some(Message { is_text: false, stored }) => Event::Binary(stored.finish()?),
+                Some(Message { is_text: false, stored }) => Event::Binary(stored.finish()),
                 Some(Message { is_text: true, .. }) | None => Event::Text,
             },
         })

@@ -1,6 +1,11 @@
+use opamp::{
+    memory::{MemoryBudget, OverBudget},
+    shares::ShareKey,
+};
 use proptest::prelude::*;
 
-use super::{super::super::message_memory::SMALL_MESSAGE_BYTES, *};
+use super::*;
+use crate::message_buffer::FREE_BYTES;
 
 const MASK: [u8; 4] = [0x37, 0xfa, 0x21, 0x3d];
 
@@ -28,7 +33,7 @@ fn masked(first: u8, payload: &[u8], mask: [u8; 4]) -> Vec<u8> {
 }
 
 fn decoder(limit: usize) -> Decoder {
-    Decoder::new(limit, &Arc::new(MessageMemory::new(1 << 20)))
+    Decoder::new(limit, &MemoryBudget::unlimited().account(ShareKey::default()))
 }
 
 /// Decodes a stream that arrives in these pieces.
@@ -171,22 +176,17 @@ fn message_size_limit_applies_to_all_frames_together() {
 fn decoder_allocates_memory_for_received_bytes_not_announced_length() {
     let mut decoder = decoder(1 << 20);
     let announced = frame(0x82, &vec![1; 1 << 20]);
-    let (mut first, mut more) = announced[..14 + 2 * SMALL_MESSAGE_BYTES].split_at(14 + SMALL_MESSAGE_BYTES);
+    let (mut first, mut more) = announced[..14 + 2 * (16 << 10)].split_at(14 + (16 << 10));
     assert_eq!(decoder.decode(&mut first), Ok(None));
-    assert_eq!(decoder.memory.used(), 0);
+    assert_eq!(decoder.memory.used(), (16 << 10) - FREE_BYTES);
     assert_eq!(decoder.decode(&mut more), Ok(None));
-    assert_eq!(decoder.memory.used(), 2 * SMALL_MESSAGE_BYTES);
+    assert_eq!(decoder.memory.used(), (32 << 10) - FREE_BYTES);
 }
 
 #[test]
-fn decoder_fails_if_newer_messages_evict_its_message() {
-    let memory = Arc::new(MessageMemory::new(3 * SMALL_MESSAGE_BYTES));
-    let [mut older, mut newer] = [Decoder::new(1 << 20, &memory), Decoder::new(1 << 20, &memory)];
-    let large = frame(0x82, &vec![1; 2 * SMALL_MESSAGE_BYTES]);
-    let (start, end) = large.split_at(large.len() - 1);
-    assert_eq!(older.decode(&mut &start[..]), Ok(None));
-    assert_eq!(newer.decode(&mut &large[..]), Ok(Some(Event::Binary(vec![1; 2 * SMALL_MESSAGE_BYTES].into()))));
-    assert_eq!(older.decode(&mut &end[..]), Err(StoreError::OutOfMemory.into()));
+fn decoder_fails_if_its_client_has_no_memory_left() {
+    let mut decoder = Decoder::new(1 << 20, &MemoryBudget::new(10_000).account(ShareKey::default()));
+    assert_eq!(decoder.decode(&mut &frame(0x82, &vec![1; 20_000])[..]), Err(StoreError::from(OverBudget).into()));
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn an_idle_decoder_keeps_no_memory() {
     let mut rest = &stream[..];
     while decoder.decode(&mut rest).unwrap().is_some() {}
     assert!(!decoder.is_incomplete() && decoder.message.is_none());
-    assert!(size_of::<Decoder>() <= 128, "{}", size_of::<Decoder>());
+    assert!(size_of::<Decoder>() <= 192, "{}", size_of::<Decoder>());
 }
 
 proptest! {

@@ -196,7 +196,7 @@ fn push_contains_connection_settings_and_shares_remote_config_bytes() {
     let message = harness.decoded(outbound);
     assert_eq!((content_of(&message).as_deref(), host_in(&message).as_deref()), (Some("config"), Some("new")));
     let encoded = &harness.offer.remote_config.as_ref().unwrap().encoded;
-    assert_eq!(outbound.tail.as_ref().unwrap().as_ptr(), encoded.as_ptr());
+    assert_eq!(outbound.tail[0].as_ptr(), encoded.as_ptr());
 }
 
 #[test]

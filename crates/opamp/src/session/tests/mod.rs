@@ -344,7 +344,7 @@ impl SessionHarness {
 
     /// Decodes a sent message and checks the rules that apply to every message.
     fn decoded(&self, outbound: &Outbound) -> ServerToAgent {
-        let bytes = [&outbound.head[..], outbound.tail.as_deref().unwrap_or_default()].concat();
+        let bytes = outbound.to_vec();
         let message = ServerToAgent::decode(&bytes[..]).unwrap();
         assert_eq!(message.instance_uid, self.session.uid().as_bytes()[..], "S2A-03: uid echo");
         assert_eq!(message.capabilities & !0x7f, 0, "S2A-06: mask");

@@ -376,7 +376,7 @@ fn remote_config_push_does_not_copy_the_encoded_offer() {
     let effects = harness.session.push(&harness.offer, harness.now);
     let [(_, outbound)] = &effects.send[..] else { panic!("one push") };
     let encoded = &harness.offer.remote_config.as_ref().unwrap().encoded;
-    assert_eq!(outbound.tail.as_ref().unwrap().as_ptr(), encoded.as_ptr());
+    assert_eq!(outbound.tail[0].as_ptr(), encoded.as_ptr());
 }
 
 #[test]

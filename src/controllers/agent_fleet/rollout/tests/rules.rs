@@ -255,22 +255,6 @@ fn revision_keeps_the_commit_that_created_it() {
 }
 
 #[test]
-fn requested_instance_uid_loses_no_agent_and_hides_no_refusal() {
-    let new = Some(opamp::InstanceUid::generate());
-    for (update, new_uid, expected) in
-        [("second", new, Completed), ("second", None, RolledBack), ("bad", new, RolledBack)]
-    {
-        let mut fleet = SimulatedFleet::twenty();
-        fleet.edit(update).run(10);
-        let canary = fleet.having(update)[0];
-        fleet.set_connected([canary], False);
-        fleet.agent(canary).connected.as_mut().unwrap().reason = "AgentDisconnected".into();
-        fleet.agent(canary).requests.get_or_insert_default().new_uid = new_uid;
-        assert_eq!((fleet.run(700), fleet.received[update].len() == 1), (expected, expected == RolledBack), "{update}");
-    }
-}
-
-#[test]
 fn withheld_settings_stop_only_an_update_that_changes_them() {
     for (update, expected) in [("files", Completed), ("settings", RolledBack)] {
         let mut fleet = SimulatedFleet::twenty();

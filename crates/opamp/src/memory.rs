@@ -1,0 +1,338 @@
+//! One memory budget for everything that clients and tenants can make a server keep.
+//!
+//! Whoever keeps data of a size that a client or a tenant chooses holds a [`Reservation`] for it, and drops both
+//! together. A reservation belongs to the account of a client in a namespace.
+//!
+//! Shares are not fixed. A namespace may take most of what the other namespaces leave, and a client most of what the
+//! other clients of its namespace leave. So one tenant can use an idle server, but never all of it: there is always
+//! room for the next one. Switches share their packet buffers in this way (Choudhury and Hahne, "Dynamic queue length
+//! thresholds", 1998). The budget never takes back what it has granted.
+
+use std::{collections::HashMap, sync::Arc};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::shares::ShareKey;
+
+/// A namespace may take this percentage of what the other namespaces leave.
+const NAMESPACE_PERCENT: usize = 85;
+
+/// A client may keep this percentage of what the other clients leave of its namespace's share.
+const CLIENT_PERCENT: usize = 80;
+
+/// With its messages in transit, a client may take this percentage. So the agents of a client that has used up its
+/// share can still report.
+const CLIENT_PERCENT_IN_TRANSIT: usize = 88;
+
+/// Error returned when memory is not granted. The text is for users, and names nothing of other tenants.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+#[error("its share of the operator's memory is used up; use less, or raise the memory limit of the operator")]
+pub struct OverBudget;
+
+/// The budget. Clones share it.
+#[derive(Clone, Debug)]
+pub struct MemoryBudget(Arc<Mutex<Ledger>>);
+
+#[derive(Debug)]
+struct Ledger {
+    limit: usize,
+    used: usize,
+    /// The bytes of each client and of each namespace, by its digest in [`ShareKey`].
+    used_by: HashMap<u64, usize>,
+    refusals: u64,
+}
+
+impl Ledger {
+    fn used_by(&self, digest: u64) -> usize {
+        self.used_by.get(&digest).copied().unwrap_or_default()
+    }
+
+    /// Returns how many more bytes a client may take.
+    fn room(&self, key: ShareKey, client_percent: usize) -> usize {
+        let (client, namespace) = (self.used_by(key.client), self.used_by(key.namespace));
+        let namespace_share = self.limit.saturating_sub(self.used - namespace) / 100 * NAMESPACE_PERCENT;
+        let client_share = namespace_share.saturating_sub(namespace - client) / 100 * client_percent;
+        client_share.saturating_sub(client)
+    }
+
+    /// Replaces one reservation of a client with another.
+    fn replace(&mut self, key: ShareKey, previous: usize, next: usize) {
+        self.used = self.used - previous + next;
+        for digest in [key.client, key.namespace] {
+            match self.used_by(digest) - previous + next {
+                0 => self.used_by.remove(&digest),
+                bytes => self.used_by.insert(digest, bytes),
+            };
+        }
+    }
+}
+
+impl MemoryBudget {
+    /// Creates a budget of `limit` bytes.
+    #[must_use]
+    pub fn new(limit: usize) -> Self {
+        Self(Arc::new(Mutex::new(Ledger { limit, used: 0, used_by: HashMap::new(), refusals: 0 })))
+    }
+
+    /// Creates a budget that refuses nothing, for a program that works for one user.
+    #[must_use]
+    pub fn unlimited() -> Self {
+        Self::new(usize::MAX)
+    }
+
+    /// Returns the account of a client.
+    #[must_use]
+    pub fn account(&self, key: ShareKey) -> MemoryAccount {
+        MemoryAccount { budget: self.clone(), key }
+    }
+
+    /// Returns the size of the budget in bytes.
+    #[must_use]
+    pub fn limit(&self) -> usize {
+        self.0.lock().limit
+    }
+
+    /// Returns the bytes of all reservations.
+    #[must_use]
+    pub fn used(&self) -> usize {
+        self.0.lock().used
+    }
+
+    /// Returns how often the budget has refused memory.
+    #[must_use]
+    pub fn refusals(&self) -> u64 {
+        self.0.lock().refusals
+    }
+}
+
+/// The share of one client in a budget.
+#[derive(Clone, Debug)]
+pub struct MemoryAccount {
+    budget: MemoryBudget,
+    key: ShareKey,
+}
+
+impl MemoryAccount {
+    /// Returns an account that refuses nothing, for a result that the caller does not keep.
+    #[must_use]
+    pub fn unlimited() -> Self {
+        MemoryBudget::unlimited().account(ShareKey::default())
+    }
+    /// Returns the client and its namespace.
+    #[must_use]
+    pub fn key(&self) -> ShareKey {
+        self.key
+    }
+
+    /// Returns the bytes of all reservations of the client.
+    #[must_use]
+    pub fn used(&self) -> usize {
+        self.budget.0.lock().used_by(self.key.client)
+    }
+
+    /// Returns how many more bytes the client could keep now.
+    #[must_use]
+    pub fn room(&self) -> usize {
+        self.budget.0.lock().room(self.key, CLIENT_PERCENT)
+    }
+
+    /// Returns whether the client may have any further message in transit.
+    #[must_use]
+    pub fn has_room_in_transit(&self) -> bool {
+        self.budget.0.lock().room(self.key, CLIENT_PERCENT_IN_TRANSIT) > 0
+    }
+
+    /// Returns a reservation of no bytes, which can grow later.
+    #[must_use]
+    pub fn empty(&self) -> Reservation {
+        Reservation { account: self.clone(), bytes: 0 }
+    }
+
+    /// Reserves memory for something that stays, such as a session or an offer.
+    pub fn reserve(&self, bytes: usize) -> Result<Reservation, OverBudget> {
+        let mut reservation = self.empty();
+        reservation.resize(bytes)?;
+        Ok(reservation)
+    }
+
+    /// Reserves memory for a message on its way in or out.
+    pub fn reserve_in_transit(&self, bytes: usize) -> Result<Reservation, OverBudget> {
+        let mut reservation = self.empty();
+        reservation.resize_in_transit(bytes)?;
+        Ok(reservation)
+    }
+}
+
+/// Bytes of a budget. Dropping the reservation returns them.
+#[derive(Debug)]
+pub struct Reservation {
+    account: MemoryAccount,
+    bytes: usize,
+}
+
+impl Reservation {
+    /// Returns the account that pays for the reservation.
+    #[must_use]
+    pub fn account(&self) -> &MemoryAccount {
+        &self.account
+    }
+
+    /// Returns the size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Changes the size. A smaller size is always granted. After an error, the size is the same as before.
+    pub fn resize(&mut self, bytes: usize) -> Result<(), OverBudget> {
+        self.resize_within(bytes, CLIENT_PERCENT)
+    }
+
+    /// Adds bytes, like [`Self::resize`].
+    pub fn grow(&mut self, more: usize) -> Result<(), OverBudget> {
+        self.resize(self.bytes.saturating_add(more))
+    }
+
+    /// Like [`Self::resize`], for a message on its way in or out.
+    pub fn resize_in_transit(&mut self, bytes: usize) -> Result<(), OverBudget> {
+        self.resize_within(bytes, CLIENT_PERCENT_IN_TRANSIT)
+    }
+
+    fn resize_within(&mut self, bytes: usize, client_percent: usize) -> Result<(), OverBudget> {
+        if bytes == self.bytes {
+            return Ok(());
+        }
+        let mut ledger = self.account.budget.0.lock();
+        if bytes.saturating_sub(self.bytes) > ledger.room(self.account.key, client_percent) {
+            ledger.refusals += 1;
+            return Err(OverBudget);
+        }
+        ledger.replace(self.account.key, self.bytes, bytes);
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    /// Sets the size of something that exists and cannot be refused. It may exceed the share, and the client then gets
+    /// nothing else. Use this only if the data came from another reservation of the same client.
+    pub fn record(&mut self, bytes: usize) {
+        if bytes != self.bytes {
+            self.account.budget.0.lock().replace(self.account.key, self.bytes, bytes);
+            self.bytes = bytes;
+        }
+    }
+
+    /// Returns a buffer that keeps this reservation until its last clone or slice is dropped.
+    #[must_use]
+    pub fn attach(self, bytes: impl AsRef<[u8]> + Send + 'static) -> Bytes {
+        Bytes::from_owner(ReservedBytes { bytes, _reservation: self })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.record(0);
+    }
+}
+
+/// Returns an upper bound of the memory that JSON needs once it is decoded into types, in bytes. Each text is an
+/// allocation, and each object may be a node of a map.
+#[must_use]
+pub fn decoded_json_bytes(json: &[u8]) -> usize {
+    let overhead = |byte: &u8| match byte {
+        b'"' => 32,
+        b'{' => 600,
+        _ => 0,
+    };
+    json.len() + json.iter().map(overhead).sum::<usize>()
+}
+
+struct ReservedBytes<T> {
+    bytes: T,
+    _reservation: Reservation,
+}
+
+impl<T: AsRef<[u8]>> AsRef<[u8]> for ReservedBytes<T> {
+    fn as_ref(&self) -> &[u8] {
+        self.bytes.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const LIMIT: usize = 1_000_000;
+
+    fn account(budget: &MemoryBudget, namespace: &str, client: &str) -> MemoryAccount {
+        budget.account(ShareKey::of(client, Some(namespace)))
+    }
+
+    fn take_all(account: &MemoryAccount) -> Reservation {
+        account.reserve(account.room()).unwrap()
+    }
+
+    #[test]
+    fn one_client_may_use_most_of_an_idle_budget() {
+        let budget = MemoryBudget::new(LIMIT);
+        let token = account(&budget, "shop", "token");
+        // 80 % of 85 %.
+        let _all = token.reserve(680_000).unwrap();
+        assert_eq!(token.reserve(1).unwrap_err(), OverBudget);
+        assert_eq!((budget.used(), budget.refusals()), (680_000, 1));
+    }
+
+    #[test]
+    fn greedy_client_leaves_room_for_its_own_messages_and_for_its_namespace() {
+        let budget = MemoryBudget::new(LIMIT);
+        let token = account(&budget, "shop", "token");
+        let _all = take_all(&token);
+        assert_eq!(account(&budget, "shop", "other token").room(), (850_000 - 680_000) * 80 / 100);
+        assert!(token.reserve_in_transit(850_000 * 8 / 100).is_ok());
+    }
+
+    #[test]
+    fn namespace_with_any_number_of_clients_leaves_room_for_other_namespaces() {
+        let budget = MemoryBudget::new(LIMIT);
+        let _all: Vec<_> = (0..100).map(|client| take_all(&account(&budget, "shop", &client.to_string()))).collect();
+        assert!(account(&budget, "bank", "token").room() >= (LIMIT - 850_000) * 68 / 100);
+    }
+
+    #[test]
+    fn client_above_its_share_can_shrink_but_not_grow() {
+        let budget = MemoryBudget::new(LIMIT);
+        let mut reservation = account(&budget, "shop", "token").empty();
+        reservation.record(2 * LIMIT);
+        assert_eq!(reservation.resize(2 * LIMIT + 1), Err(OverBudget));
+        assert_eq!(reservation.resize(LIMIT), Ok(()));
+    }
+
+    #[test]
+    fn buffer_keeps_its_reservation_until_the_last_slice_is_dropped() {
+        let budget = MemoryBudget::new(LIMIT);
+        let slice = account(&budget, "shop", "token").reserve(100).unwrap().attach(vec![0; 100]).slice(..1);
+        assert_eq!(budget.used(), 100);
+        drop(slice);
+        assert_eq!(budget.used(), 0);
+    }
+
+    proptest! {
+        #[test]
+        fn reservations_never_exceed_the_limit_and_leave_nothing_behind(
+            changes in prop::collection::vec((0_usize..12, 0..LIMIT), 0..200),
+        ) {
+            let budget = MemoryBudget::new(LIMIT);
+            let of = |number: usize| account(&budget, &(number % 3).to_string(), &(number % 2).to_string()).empty();
+            let mut reservations: Vec<_> = (0..12).map(of).collect();
+            for (index, bytes) in changes {
+                let _ = reservations[index].resize_in_transit(bytes);
+                prop_assert!(budget.used() <= LIMIT);
+                prop_assert_eq!(budget.used(), reservations.iter().map(|it| it.bytes).sum::<usize>());
+            }
+            drop(reservations);
+            prop_assert!(budget.0.lock().used_by.is_empty());
+        }
+    }
+}

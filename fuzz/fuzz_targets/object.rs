@@ -1,0 +1,6 @@
+#![no_main]
+
+#[path = "../cost.rs"]
+mod cost;
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cost::run("object", opamp_operator::fuzz::object, input));

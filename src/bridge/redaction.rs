@@ -1,0 +1,139 @@
+//! Removes secrets from the texts that an agent reports, before its session keeps them.
+//!
+//! A mark in the status tells its reader that a text is a secret. So the bridge searches only for the secrets of fleets
+//! whose files this client could get anyway. Otherwise a tenant could test guesses at the Secrets of another.
+
+use std::sync::Arc;
+
+use opamp::{messages::AgentToServer, reports::for_each_text, text::truncate};
+use opamp_server::work::without_stalling;
+
+use super::{authorize::acceptance, inputs::AgentInputs};
+use crate::{
+    agent_status::agent_summary::Acceptance,
+    authentication::principal::Principal,
+    fleets::FleetEntry,
+    revisions::{
+        credentials::Credentials,
+        secret_redactor::{MAX_PATTERN_BYTES, SecretRedactor, redact},
+    },
+};
+
+/// Only this many bytes at each end of a text are searched and kept. The status shows at most 500 of them.
+const END_BYTES: usize = 4 << 10;
+
+/// Maximum size of the searched texts of one message in bytes. The status shows about 10 kB of a usual agent.
+const MESSAGE_BYTES: usize = 64 << 10;
+
+/// Replaces the texts above [`MESSAGE_BYTES`], because they were not searched.
+const OMITTED: &str = "[omitted]";
+
+/// The secrets that an agent may know.
+pub struct KnownSecrets {
+    fleets: Vec<Arc<FleetEntry>>,
+    /// Those of the agent's last fleet, which may be gone.
+    last_fleet: Option<Arc<Credentials>>,
+    /// The private keys that the operator has generated for the agent.
+    keys: SecretRedactor,
+}
+
+impl KnownSecrets {
+    /// Returns the secrets for an agent of this client.
+    pub fn new(principal: &Principal, last_fleet: Option<Arc<Credentials>>, inputs: &AgentInputs<'_>) -> Self {
+        let is_own_tenant = |fleet: &FleetEntry| principal.identity.namespace() == Some(&fleet.namespace);
+        let is_readable = |fleet: &&Arc<FleetEntry>| {
+            fleet.admits(principal.into(), inputs.fleets.policy())
+                && (is_own_tenant(fleet) || acceptance(fleet, &inputs.objects) == Acceptance::Admitted)
+        };
+        let fleets: Vec<_> = inputs.fleets.iter().filter(is_readable).cloned().collect();
+        let certificates =
+            inputs.certificates.iter().filter(|it| fleets.iter().any(|fleet| fleet.namespace == it.key.namespace));
+        let keys = certificates.filter_map(|certificate| certificate.private_key.as_ref());
+        let keys = SecretRedactor::of_texts(keys.map(|key| key.expose().as_bytes()));
+        Self { fleets, last_fleet, keys }
+    }
+
+    /// Returns the redactors that know at least one secret.
+    pub fn redactors(&self) -> Vec<&SecretRedactor> {
+        let others = self.last_fleet.iter().map(|credentials| credentials.redactor()).chain([&self.keys]);
+        self.fleets.iter().flat_map(|fleet| fleet.redactors()).chain(others.filter(|it| !it.is_empty())).collect()
+    }
+}
+
+/// Redacts all status texts and errors of a message. The work does not grow with the size of the texts.
+pub fn redact_message(message: &mut AgentToServer, secrets: &[&SecretRedactor]) {
+    if secrets.is_empty() {
+        return;
+    }
+    let searched = searched_bytes(message);
+    let mut remaining = MESSAGE_BYTES;
+    let redact_text = |text: &mut String| match remaining.checked_sub(text.len().min(2 * END_BYTES)) {
+        Some(less) => {
+            remaining = less;
+            *text = redact_ends(text, secrets);
+        }
+        None => *text = OMITTED.into(),
+    };
+    without_stalling(searched * secrets.len(), || for_each_text(message, redact_text));
+}
+
+/// Returns the size of the texts that [`redact_message`] searches, in bytes.
+pub fn searched_bytes(message: &mut AgentToServer) -> usize {
+    let mut bytes = 0;
+    for_each_text(message, |text| bytes += text.len().min(2 * END_BYTES));
+    bytes.min(MESSAGE_BYTES)
+}
+
+/// Redacts a text. Of a long one, returns only the ends.
+fn redact_ends(text: &str, secrets: &[&SecretRedactor]) -> String {
+    if text.len() <= 2 * END_BYTES {
+        return redact(secrets, text).into_owned();
+    }
+    let start = redact(secrets, truncate(text, END_BYTES));
+    let end = redact(secrets, last_bytes(text, END_BYTES));
+    // A cut may go through a secret, which is then not found. So the bytes next to both cuts go, too.
+    let start = truncate(&start, start.len().saturating_sub(MAX_PATTERN_BYTES));
+    let end = last_bytes(&end, end.len().saturating_sub(MAX_PATTERN_BYTES));
+    format!("{start}…{end}")
+}
+
+/// Returns the end of a text, at most `limit` bytes long.
+fn last_bytes(text: &str, limit: usize) -> &str {
+    (text.len().saturating_sub(limit)..=text.len()).find_map(|start| text.get(start..)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use opamp::messages::ComponentHealth;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::fuzz::cost;
+
+    fn unhealthy(last_error: String) -> ComponentHealth {
+        ComponentHealth { last_error, ..ComponentHealth::default() }
+    }
+
+    #[test]
+    fn work_does_not_grow_with_the_texts_of_a_message() {
+        // Each position of the text matches the start of every pattern.
+        let patterns: Vec<String> = (6..MAX_PATTERN_BYTES).map(|length| "a".repeat(length) + "A").collect();
+        let redactor = SecretRedactor::of_patterns(patterns.iter().map(String::as_str));
+        let component_health_map = (0..1_000).map(|name| (name.to_string(), unhealthy("a".repeat(4_000)))).collect();
+        let health = ComponentHealth { component_health_map, ..unhealthy("a".repeat(4_000_000)) };
+        let mut message = AgentToServer { health: Some(health), ..AgentToServer::default() };
+        cost::REDACTION.check(MESSAGE_BYTES, || redact_message(&mut message, &[&redactor]));
+        let components = message.health.unwrap().component_health_map;
+        assert_eq!((components["0"].last_error.len(), &*components["999"].last_error), (4_000, OMITTED));
+    }
+
+    proptest! {
+        #[test]
+        fn no_part_of_a_secret_survives_the_cut_of_a_long_text(secret in "[A-Z]{6,900}", before in 0_usize..9_000, after in 0_usize..9_000) {
+            let redactor = SecretRedactor::of_patterns([&*secret].into_iter());
+            let text = format!("{}{}{}", "é".repeat(before / 2), secret.repeat(3), "b".repeat(after));
+            let redacted = redact_ends(&text, &[&redactor]);
+            prop_assert!(!redacted.contains(|letter: char| letter.is_ascii_uppercase()), "{redacted}");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Renders the files of agents while they are not locked.
+//!
+//! A tenant chooses how long its templates take. If the agent were locked meanwhile, the tasks that visit all agents
+//! would wait for it, and with them the agents of other tenants.
+
+use std::sync::Arc;
+
+use opamp::{InstanceUid, reports::Attributes};
+use opamp_server::work::off_runtime;
+
+use super::{Bridge, client::AgentClient, registry::AgentSlot};
+use crate::{
+    agent_status::retention::valid_object,
+    fleets::{AssignmentInput, offers::remote_config::AgentFiles},
+};
+
+impl Bridge {
+    /// Renders the files that the next decision about an agent will probably need. `reported` are new attributes.
+    /// Returns `None` if the decision can do without.
+    pub(super) fn render(
+        &self,
+        slot: &AgentSlot,
+        client: &AgentClient,
+        reported: Option<Attributes>,
+    ) -> Option<Arc<AgentFiles>> {
+        let fleets = self.parts.fleet_cache.load();
+        let (uid, attributes, known) = {
+            let state = slot.lock();
+            if reported.is_none() && state.assignment.is_current(&fleets) {
+                return None;
+            }
+            let attributes = reported.or_else(|| state.session.record().description.clone());
+            (state.session.uid(), attributes, state.assignment.files().cloned())
+        };
+        let objects = self.parts.agent_cache.get(&uid);
+        let namespace = valid_object(&objects).map(|object| &*object.namespace);
+        let input = AssignmentInput {
+            uid,
+            client: client.principal.as_ref().into(),
+            attributes: attributes.as_ref(),
+            namespace,
+        };
+        let revision = fleets.revision_for(&input)?;
+        let attributes = input.attributes?;
+        if revision.is_quick(attributes) || revision.known_files(&uid, attributes, known.iter()).is_some() {
+            return None;
+        }
+        let account = self.settings.memory.account(client.connection.share);
+        Some(off_runtime(|| revision.files(&uid, attributes, fleets.policy().secrets, &account)))
+    }
+
+    /// Renders the files of an agent in the turn of its client, and then updates the agent.
+    pub(super) fn render_later(&self, uid: InstanceUid, client: AgentClient) {
+        let Some(bridge) = self.this.upgrade() else { return };
+        tokio::spawn(async move {
+            let render = || {
+                let Some(slot) = bridge.sessions.find(uid) else { return };
+                let files = bridge.render(&slot, &client, None);
+                bridge.update_slot(&slot, None, |update| update.finish_rendering(files));
+            };
+            bridge.render_turns.run(client.connection.share, render).await;
+        });
+    }
+}

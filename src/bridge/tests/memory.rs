@@ -1,0 +1,99 @@
+//! What one credential can make a replica keep.
+
+use std::time::Duration;
+
+use opamp::{
+    messages::{
+        AgentToServer, AnyValue, AvailableComponents, ComponentDetails, ComponentHealth, KeyValue, any_value::Value,
+    },
+    shares::ShareKey,
+};
+use opamp_server::AuthenticatedClient as _;
+
+use super::{
+    bench::{Agent, MEMORY, Replica, advance, offered, text},
+    credentials::{principal, token},
+};
+use crate::{
+    fleets::{FleetEntry, test_fleet as fleet},
+    fuzz::cost,
+};
+
+/// Returns a fleet that admits the token of its namespace.
+fn of_tokens(fleet: FleetEntry) -> FleetEntry {
+    FleetEntry { enrollment: super::credentials::edge().enrollment, ..fleet }
+}
+
+/// Returns a first report in which each part is as large as a session keeps it, and differs from all others.
+fn large_report(agent: &mut Agent) -> AgentToServer {
+    let uid = agent.uid;
+    let long = |number: usize| format!("{number}{}", uid.to_string().repeat(7));
+    let value = |number| Some(AnyValue { value: Some(Value::StringValue(long(number))) });
+    let attributes = |count| (0..count).map(|number| KeyValue { key: long(number), value: value(number) }).collect();
+    let failing =
+        |number| ComponentHealth { last_error: long(number), attributes: attributes(8), ..ComponentHealth::default() };
+    let component_health_map = (0..10).map(|number| (long(number), failing(number))).collect();
+    let sub_component_map = (0..60).map(|number| (long(number), ComponentDetails::default())).collect();
+    let components = [("receivers".into(), ComponentDetails { sub_component_map, metadata: Vec::new() })].into();
+    let mut report = agent.report();
+    report.agent_description.as_mut().unwrap().non_identifying_attributes = attributes(60);
+    report.health = Some(ComponentHealth { component_health_map, ..failing(0) });
+    report.available_components = Some(AvailableComponents { components, hash: long(0).into() });
+    report
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_reports_of_one_token_are_refused_with_a_reason_while_others_are_served() {
+    let replica =
+        Replica::alone(["telemetry", "bank"].map(|name| of_tokens(fleet(name, "edge").giving("a: 1"))).into());
+    let (early_socket, mut early) = (replica.open_by(&token()), Agent::new());
+    early.join(&early_socket).expect("an offer");
+    let socket = replica.open_by(&token());
+    let fill = || (0..900).find_map(|_| socket.send_one(&large_report(&mut Agent::new())).error_response);
+    let (refusal, kept) = cost::kept_memory(fill);
+    assert!(refusal.expect("a refusal").error_message.contains("share of the operator's memory"));
+    let paid = replica.bridge.settings.memory.used();
+    assert!(kept <= paid && paid < MEMORY * 3 / 4, "keeps {kept} bytes, pays for {paid}");
+    assert_eq!(early_socket.send_one(&early.heartbeat()).error_response, None, "its other agents stay connected");
+    assert!(Agent::new().join(&replica.open_by(&principal("token:bank/edge"))).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_session_pays_for_the_memory_that_it_keeps() {
+    let replica = Replica::alone(vec![of_tokens(fleet("telemetry", "edge").giving("a: 1"))]);
+    let socket = replica.open_by(&token());
+    let ((), kept) = cost::kept_memory(|| (0..500).for_each(|_| drop(Agent::new().join(&socket))));
+    let paid = replica.bridge.settings.memory.used();
+    assert!((kept..3 * kept).contains(&paid), "keeps {kept} bytes, pays for {paid}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn offer_that_does_not_fit_is_named_in_the_status_and_sent_once_there_is_room() {
+    let template = format!("# {{{{ agent.uid }}}} {}", "x".repeat(500_000));
+    let replica = Replica::alone(vec![of_tokens(fleet("telemetry", "edge").rendering(&template))]);
+    let key: ShareKey = token().share_key([127, 0, 0, 1].into());
+    let account = replica.bridge.settings.memory.account(key);
+    let other_agents = account.reserve(account.room() - 100_000).unwrap();
+    let (socket, mut agent) = (replica.open_by(&token()), Agent::new());
+    assert_eq!(agent.join(&socket), None);
+    replica.settled().await;
+    let status = serde_json::to_string(&replica.status(agent.uid)).unwrap();
+    assert!(status.contains("share of the operator's memory"), "{status}");
+    drop(other_agents);
+    advance(Duration::from_secs(31)).await;
+    assert!(socket.due().iter().find_map(offered).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn templates_reach_a_polling_agent_at_once_and_a_connected_one_after_each_edit() {
+    let edge = |template| vec![fleet("telemetry", "edge").rendering(template)];
+    let replica = Replica::alone(edge("a: {{ agent.uid }}"));
+    let (socket, mut connected, mut polling) = (replica.open(), Agent::new(), Agent::new());
+    assert_eq!(text(&replica.poll(&polling.report())), Some(format!("a: {}", polling.uid)));
+    connected.join(&socket).expect("an offer");
+    replica.settled().await;
+    replica.publish(edge("b: {{ agent.uid }}"));
+    replica.settled().await;
+    assert_eq!(socket.due().iter().filter_map(text).collect::<Vec<_>>(), [format!("b: {}", connected.uid)]);
+    assert_eq!(text(&replica.poll(&polling.heartbeat())), Some(format!("b: {}", polling.uid)));
+}
