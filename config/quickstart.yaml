@@ -46,6 +46,7 @@ spec:
   connectionSettings: {name: edge}
   enrollment:
     methods: [ServiceAccount, ClientCertificate]
+    serviceAccounts: [{namespace: telemetry, name: collector}]
   rollout:                    # shorter than the default steps, which take four minutes
     steps:
     - {agents: 1, soak: 10s}

@@ -89,9 +89,11 @@ spec:
 
                   Possible values:
                   - `Approved`: the agent has the approval that its fleet may require.
-                  - `Denied`: the agent is rejected. Its credentials stay valid.
-                  - `Revoked`: the agent is rejected, and its certificates are no longer
-                    valid.
+                  - `Denied`: the agent is rejected, and so is everything that uses its
+                    certificate, such as the agents behind a gateway. You can undo this.
+                  - `Revoked`: the same, and its certificates become invalid for good.
+                    This also revokes the Agents whose label `opamp.dev/predecessor`
+                    names this one, because this agent has requested their instance UIDs.
 
                   On an Agent in the operator's own namespace, `Denied` and `Revoked`
                   apply to this agent in every namespace. Default: the fleet's
@@ -101,34 +103,6 @@ spec:
                 - Denied
                 - Revoked
                 type: string
-              reidentify:
-                description: |-
-                  Gives the agent a new instance UID. The operator creates an Agent with
-                  that name, which keeps the status and the approval. It deletes this one
-                  when the agent uses the new instance UID and `status.certificate` has
-                  expired. The condition `CommandSent` shows the result.
-                properties:
-                  requestedAt:
-                    description: |-
-                      The time of the request, such as `2026-11-29T12:00:00Z`. The operator
-                      sends the command at most once, if this is at least a second later than
-                      the time in the status. A time in the future schedules the command.
-                    format: date-time
-                    type: string
-                  spreadOver:
-                    description: |-
-                      Delays the command by a part of this period that depends on the agent's
-                      instance UID. Use it to give many agents the same request. In hours,
-                      minutes and seconds. Default: no delay.
-                    maxLength: 32
-                    minLength: 2
-                    type: string
-                    x-kubernetes-validations:
-                    - message: "spreadOver: must be hours, minutes and seconds such as 10m or 1h30m"
-                      rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
-                required:
-                - requestedAt
-                type: object
               reoffer:
                 description: |-
                   Requests that the operator offers a failed configuration or failed
@@ -142,6 +116,9 @@ spec:
                       earlier or equal time has no effect.
                     format: date-time
                     type: string
+                    x-kubernetes-validations:
+                    - message: "requestedAt: must be before the year 9999"
+                      rule: self < timestamp('9999-01-01T00:00:00Z')
                 required:
                 - requestedAt
                 type: object
@@ -157,6 +134,9 @@ spec:
                       the time in the status. A time in the future schedules the command.
                     format: date-time
                     type: string
+                    x-kubernetes-validations:
+                    - message: "requestedAt: must be before the year 9999"
+                      rule: self < timestamp('9999-01-01T00:00:00Z')
                   spreadOver:
                     description: |-
                       Delays the command by a part of this period that depends on the agent's
@@ -177,13 +157,6 @@ spec:
               observedGeneration: -1
             description: The observed state of the agent. Only the operator writes it.
             properties:
-              approvedAs:
-                description: |-
-                  The agent's previous instance UID, if the agent was approved when
-                  `spec.reidentify` replaced it. That approval applies while `spec.access`
-                  is absent.
-                maxLength: 36
-                type: string
               attributes:
                 description: |-
                   The agent's description of itself. Fleets select agents by these
@@ -638,10 +611,6 @@ spec:
                   fleet. The `spec.retention` of this fleet still applies.
                 maxLength: 253
                 type: string
-              newInstanceUID:
-                description: The instance UID that the agent got because of `spec.reidentify`.
-                maxLength: 36
-                type: string
               observedGeneration:
                 default: -1
                 description: |-
@@ -694,23 +663,6 @@ spec:
                 maxItems: 16
                 type: array
                 x-kubernetes-list-type: atomic
-              reidentify:
-                description: The last request in `spec.reidentify` that was granted.
-                properties:
-                  incarnation:
-                    description: |-
-                      The run of the replica that has granted the request. Only this run sends
-                      the command.
-                    maxLength: 64
-                    type: string
-                  requestedAt:
-                    description: The time of the request.
-                    format: date-time
-                    type: string
-                required:
-                - incarnation
-                - requestedAt
-                type: object
               remoteConfig:
                 description: The configuration that the agent was offered, and its result.
                 properties:
@@ -772,6 +724,9 @@ spec:
                       earlier or equal time has no effect.
                     format: date-time
                     type: string
+                    x-kubernetes-validations:
+                    - message: "requestedAt: must be before the year 9999"
+                      rule: self < timestamp('9999-01-01T00:00:00Z')
                 required:
                 - requestedAt
                 type: object

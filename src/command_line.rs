@@ -1,6 +1,6 @@
 //! Defines and validates the command line.
 
-use std::{collections::BTreeSet, env, net::SocketAddr};
+use std::{env, net::SocketAddr};
 
 use clap::{
     Arg, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum, builder::BoolishValueParser,
@@ -61,6 +61,7 @@ pub enum Command {
 
 /// The arguments of `opamp-operator run`.
 #[derive(Args, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of its own")]
 pub struct RunArguments {
     /// Address and port of the OpAMP server, for WebSocket and HTTP
     #[arg(long, env = "OPAMP_OPERATOR_LISTEN", default_value = "0.0.0.0:4320", value_name = "ADDRESS")]
@@ -82,12 +83,20 @@ pub struct RunArguments {
     #[arg(long, env = "OPAMP_OPERATOR_PLAINTEXT_SECRETS", value_parser = BoolishValueParser::new())]
     pub plaintext_secrets: bool,
 
-    /// Namespaces whose fleets may admit agents without credentials, `*` for all [default: the operator's own]
+    /// Namespaces whose fleets may admit agents without credentials, `*` for all [default: none]
     #[arg(
         long, env = "OPAMP_OPERATOR_ANONYMOUS_NAMESPACES", value_delimiter = ',', value_name = "A,B",
         value_parser = namespace_or_all
     )]
     pub anonymous_namespaces: Vec<String>,
+
+    /// Serve fleets in the operator's own namespace, too. Their authors can then read most of its Secrets
+    #[arg(long, env = "OPAMP_OPERATOR_SERVE_OWN_NAMESPACE", value_parser = BoolishValueParser::new())]
+    pub serve_own_namespace: bool,
+
+    /// Issuers that fleets may name besides the Issuers of their namespace, such as ClusterIssuer/agents [default: none]
+    #[arg(long, env = "OPAMP_OPERATOR_ALLOWED_ISSUERS", value_delimiter = ',', value_name = "KIND/NAME", value_parser = issuer_name)]
+    pub allowed_issuers: Vec<String>,
 
     /// Name of the cluster in agent certificates [default: generated and stored with the CA]
     #[arg(long, env = "OPAMP_OPERATOR_CLUSTER_NAME", value_name = "NAME", value_parser = dns_label)]
@@ -108,18 +117,16 @@ pub struct RunArguments {
     #[arg(long, env = "OPAMP_OPERATOR_ADMIN_LISTEN", default_value = "0.0.0.0:8080", value_name = "ADDRESS")]
     pub admin_listen: SocketAddr,
 
+    /// Add metrics with the namespace and name of each fleet. Anyone who reaches --admin-listen can read them
+    #[arg(long, env = "OPAMP_OPERATOR_FLEET_METRICS", value_parser = BoolishValueParser::new())]
+    pub fleet_metrics: bool,
+
     /// Address and port for clients that send custom messages to agents [default: none]
     #[arg(long, env = "OPAMP_OPERATOR_MESSAGES_LISTEN", value_name = "ADDRESS")]
     pub messages_listen: Option<SocketAddr>,
 
-    /// Hosts that fleets may name as sinks of custom messages
-    #[arg(
-        long,
-        env = "OPAMP_OPERATOR_SINK_HOSTS",
-        value_delimiter = ',',
-        value_name = "A,B",
-        default_value = "*.{namespace}.svc,*.{namespace}.svc.cluster.local"
-    )]
+    /// Hosts that fleets may name as sinks of custom messages [default: none]
+    #[arg(long, env = "OPAMP_OPERATOR_SINK_HOSTS", value_delimiter = ',', value_name = "A,B")]
     pub sink_hosts: Vec<HostPattern>,
 
     /// The operator's own namespace, for Leases and unmatched agents [default: `POD_NAMESPACE`, then the kubeconfig's]
@@ -274,10 +281,12 @@ pub enum LogFormat {
     Json,
 }
 
-/// Returns the namespaces whose fleets may admit anonymous agents. By default this is only the operator's own.
-#[must_use]
-pub fn anonymous_namespaces(given: &[String], own: &str) -> BTreeSet<String> {
-    if given.is_empty() { BTreeSet::from([own.to_owned()]) } else { given.iter().cloned().collect() }
+/// Parses the name of an issuer of cert-manager.
+fn issuer_name(text: &str) -> Result<String, String> {
+    match text.split_once('/') {
+        Some((kind, name)) if !kind.is_empty() && !name.is_empty() => Ok(text.into()),
+        Some(_) | None => Err("must be KIND/NAME, or KIND.GROUP/NAME for another group than cert-manager.io".into()),
+    }
 }
 
 /// Parses an RFC 1123 label: the name of a namespace, or that of a cluster, which becomes a part of URIs.
@@ -452,9 +461,10 @@ mod tests {
     }
 
     #[test]
-    fn anonymous_namespaces_default_to_the_operator_namespace() {
-        assert_eq!(anonymous_namespaces(&[], "own"), BTreeSet::from(["own".to_owned()]));
-        assert_eq!(anonymous_namespaces(&["*".to_owned()], "own"), BTreeSet::from(["*".to_owned()]));
+    fn defaults_open_nothing() {
+        let Command::Run(run) = CommandLine::parse_from(["opamp-operator", "run"]).command else { panic!() };
+        assert!(run.anonymous_namespaces.is_empty() && run.sink_hosts.is_empty() && run.allowed_issuers.is_empty());
+        assert!(!run.serve_own_namespace && !run.fleet_metrics);
     }
 
     #[test]

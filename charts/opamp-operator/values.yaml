@@ -18,7 +18,7 @@ imagePullSecrets: []
 server:
   # Host names and addresses for the server's certificate, besides the names of the Service.
   names: []
-  # Namespaces whose fleets may admit agents without credentials. The default is the operator's own.
+  # Namespaces whose fleets may admit agents without credentials.
   anonymousNamespaces: []
   # By default, the operator's CA issues the server's certificate.
   tls:
@@ -56,7 +56,7 @@ ui:
   enabled: true
 
 # A port and a Service for clients that send custom messages to agents. See docs/tasks/talk-to-an-agent.md.
-# Sinks work without this. Tenants can point their Services at other addresses; config.sink-hosts limits the sinks.
+# Sinks work without this. They need config.sink-hosts.
 customMessages:
   enabled: false
 
@@ -69,6 +69,7 @@ networkPolicy:
   # The clients that can reach the port for custom messages, besides the replicas.
   messagesFrom: []
 
+# Each of these adds metrics that name the fleets of all tenants. Enable networkPolicy, so that only Prometheus reads them.
 prometheus:
   # The ServiceMonitor and the rules need the Prometheus operator. Set the labels that your Prometheus selects.
   serviceMonitor:

@@ -315,9 +315,8 @@ spec:
                           x-kubernetes-list-type: atomic
                         url:
                           description: |-
-                            The `http` or `https` URL, of at most 2048 characters. The host must be
-                            a Service of this namespace, such as `discovery.telemetry.svc`, unless
-                            the operator's flag `--sink-hosts` allows others.
+                            The `http` or `https` URL, of at most 2048 characters. The operator's
+                            flag `--sink-hosts` must allow the host. By default, it allows none.
                           maxLength: 2048
                           minLength: 1
                           type: string
@@ -391,8 +390,8 @@ spec:
                     properties:
                       duration:
                         description: |-
-                          How long a certificate is valid, in hours, minutes and seconds; at least
-                          `1m`.
+                          How long a certificate is valid, in hours, minutes and seconds; from
+                          `1m` to `2160h`, which are 90 days.
                           Default: `168h`.
                         maxLength: 32
                         minLength: 2
@@ -405,6 +404,10 @@ spec:
                             time to renew'
                           rule: '!self.matches(''^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$'')
                             || duration(self) >= duration(''1m'')'
+                        - message: 'duration: must be at most 2160h (90 days); the
+                            operator renews certificates by itself'
+                          rule: '!self.matches(''^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$'')
+                            || duration(self) <= duration(''2160h'')'
                       issuer:
                         description: |-
                           The signer of the certificates.
@@ -420,8 +423,10 @@ spec:
                         - CertManager
                         type: string
                       issuerRef:
-                        description: 'The cert-manager issuer. Set it only with `issuer:
-                          CertManager`.'
+                        description: |-
+                          The cert-manager issuer. Set it only with `issuer: CertManager`. Unless
+                          it is an `Issuer`, the operator's flag `--allowed-issuers` must list it;
+                          otherwise the fleet is `Stalled, IssuerNotAllowed`.
                         properties:
                           group:
                             description: |-
@@ -546,9 +551,9 @@ spec:
                         `opamp.dev/enrollment-token`. The Secret's label `opamp.dev/fleet`
                         must name this fleet or be absent.
                       - `ServiceAccount`: the token of a ServiceAccount. ServiceAccounts of
-                        this namespace use the audience `opamp.dev`; those in
-                        `serviceAccounts` use the audience `opamp.dev/` followed by this
-                        namespace.
+                        this namespace use the audience `opamp.dev`; those of other
+                        namespaces use `opamp.dev/` followed by this namespace. See
+                        `serviceAccounts`.
                       - `Basic`: the user name and password in a Secret of this namespace of
                         type `kubernetes.io/basic-auth`. The Secret's label `opamp.dev/fleet`
                         must name this fleet.
@@ -572,9 +577,9 @@ spec:
                     x-kubernetes-list-type: set
                   serviceAccounts:
                     description: |-
-                      ServiceAccounts of any namespace that may join with a token for the
-                      audience `opamp.dev/` followed by the namespace of this fleet.
-                      ServiceAccounts of this namespace need no entry. At most 64.
+                      The ServiceAccounts that may join, at most 64. If the list has entries,
+                      no other ServiceAccount may join. Default: all ServiceAccounts of this
+                      namespace, so every pod there can read the fleet's configuration.
                     items:
                       description: A ServiceAccount of any namespace.
                       properties:
@@ -824,6 +829,7 @@ spec:
                       offer changes. Each step tolerates its share of them, rounded down. If
                       more connected members refuse a completed revision, the fleet is
                       `Stalled, AgentsFailed`. Default: `2%`.
+                    maximum: 1000000
                     minimum: 0
                     pattern: ^(100|[1-9]?[0-9])%$
                     x-kubernetes-int-or-string: true
@@ -2035,9 +2041,11 @@ spec:
 
                   Possible values:
                   - `Approved`: the agent has the approval that its fleet may require.
-                  - `Denied`: the agent is rejected. Its credentials stay valid.
-                  - `Revoked`: the agent is rejected, and its certificates are no longer
-                    valid.
+                  - `Denied`: the agent is rejected, and so is everything that uses its
+                    certificate, such as the agents behind a gateway. You can undo this.
+                  - `Revoked`: the same, and its certificates become invalid for good.
+                    This also revokes the Agents whose label `opamp.dev/predecessor`
+                    names this one, because this agent has requested their instance UIDs.
 
                   On an Agent in the operator's own namespace, `Denied` and `Revoked`
                   apply to this agent in every namespace. Default: the fleet's
@@ -2047,35 +2055,6 @@ spec:
                 - Denied
                 - Revoked
                 type: string
-              reidentify:
-                description: |-
-                  Gives the agent a new instance UID. The operator creates an Agent with
-                  that name, which keeps the status and the approval. It deletes this one
-                  when the agent uses the new instance UID and `status.certificate` has
-                  expired. The condition `CommandSent` shows the result.
-                properties:
-                  requestedAt:
-                    description: |-
-                      The time of the request, such as `2026-11-29T12:00:00Z`. The operator
-                      sends the command at most once, if this is at least a second later than
-                      the time in the status. A time in the future schedules the command.
-                    format: date-time
-                    type: string
-                  spreadOver:
-                    description: |-
-                      Delays the command by a part of this period that depends on the agent's
-                      instance UID. Use it to give many agents the same request. In hours,
-                      minutes and seconds. Default: no delay.
-                    maxLength: 32
-                    minLength: 2
-                    type: string
-                    x-kubernetes-validations:
-                    - message: 'spreadOver: must be hours, minutes and seconds such
-                        as 10m or 1h30m'
-                      rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
-                required:
-                - requestedAt
-                type: object
               reoffer:
                 description: |-
                   Requests that the operator offers a failed configuration or failed
@@ -2089,6 +2068,9 @@ spec:
                       earlier or equal time has no effect.
                     format: date-time
                     type: string
+                    x-kubernetes-validations:
+                    - message: 'requestedAt: must be before the year 9999'
+                      rule: self < timestamp('9999-01-01T00:00:00Z')
                 required:
                 - requestedAt
                 type: object
@@ -2104,6 +2086,9 @@ spec:
                       the time in the status. A time in the future schedules the command.
                     format: date-time
                     type: string
+                    x-kubernetes-validations:
+                    - message: 'requestedAt: must be before the year 9999'
+                      rule: self < timestamp('9999-01-01T00:00:00Z')
                   spreadOver:
                     description: |-
                       Delays the command by a part of this period that depends on the agent's
@@ -2126,13 +2111,6 @@ spec:
             description: The observed state of the agent. Only the operator writes
               it.
             properties:
-              approvedAs:
-                description: |-
-                  The agent's previous instance UID, if the agent was approved when
-                  `spec.reidentify` replaced it. That approval applies while `spec.access`
-                  is absent.
-                maxLength: 36
-                type: string
               attributes:
                 description: |-
                   The agent's description of itself. Fleets select agents by these
@@ -2608,10 +2586,6 @@ spec:
                   fleet. The `spec.retention` of this fleet still applies.
                 maxLength: 253
                 type: string
-              newInstanceUID:
-                description: The instance UID that the agent got because of `spec.reidentify`.
-                maxLength: 36
-                type: string
               observedGeneration:
                 default: -1
                 description: |-
@@ -2669,23 +2643,6 @@ spec:
                 maxItems: 16
                 type: array
                 x-kubernetes-list-type: atomic
-              reidentify:
-                description: The last request in `spec.reidentify` that was granted.
-                properties:
-                  incarnation:
-                    description: |-
-                      The run of the replica that has granted the request. Only this run sends
-                      the command.
-                    maxLength: 64
-                    type: string
-                  requestedAt:
-                    description: The time of the request.
-                    format: date-time
-                    type: string
-                required:
-                - incarnation
-                - requestedAt
-                type: object
               remoteConfig:
                 description: The configuration that the agent was offered, and its
                   result.
@@ -2750,6 +2707,9 @@ spec:
                       earlier or equal time has no effect.
                     format: date-time
                     type: string
+                    x-kubernetes-validations:
+                    - message: 'requestedAt: must be before the year 9999'
+                      rule: self < timestamp('9999-01-01T00:00:00Z')
                 required:
                 - requestedAt
                 type: object
@@ -5643,29 +5603,34 @@ spec:
     - apiGroups: [opamp.dev]
       apiVersions: ["*"]
       operations: [CREATE, UPDATE, DELETE]
-      resources: [agents, agents/status]
+      resources: [agents]
   # Allows the deletion of a namespace that contains a denied agent.
   matchConditions:
   - name: not-namespace-deletion
     expression: "request.operation != 'DELETE' || request.userInfo.username != 'system:serviceaccount:kube-system:namespace-controller'"
-  # The operator moves an approval to a new instance UID with `status.approvedAs`.
-  - name: not-status-from-the-operator
-    expression: "request.?subResource.orValue('') != 'status' || request.userInfo.username != 'system:serviceaccount:opamp-system:opamp-operator'"
   variables:
   - name: now
     expression: "object == null ? '' : object.?spec.?access.orValue('')"
   - name: was
     expression: "oldObject == null ? '' : oldObject.?spec.?access.orValue('')"
+  - name: mayApprove
+    expression: authorizer.group('opamp.dev').resource('agents').namespace(request.namespace).name(request.name).check('approve').allowed()
   validations:
   # Includes DELETE, because the operator would create a deleted Agent again without `spec.access`.
   - expression: >-
-      (request.operation == 'DELETE' ? !(variables.was in ['Denied', 'Revoked']) : variables.now == variables.was &&
-      (oldObject == null || object.?status.?approvedAs.orValue('') == oldObject.?status.?approvedAs.orValue(''))) ||
-      authorizer.group('opamp.dev').resource('agents').namespace(request.namespace).name(request.name).check('approve').allowed()
+      (request.operation == 'DELETE' ? !(variables.was in ['Denied', 'Revoked']) : variables.now == variables.was) || variables.mayApprove
     reason: Forbidden
     messageExpression: >-
-      'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access or status.approvedAs, or delete an agent that is denied or revoked; '
+      'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access, or delete an agent that is denied or revoked; '
       + request.userInfo.username + ' is not one. See: kubectl auth can-i approve agents.opamp.dev -n ' + request.namespace
+  # The label passes a revocation on to this Agent.
+  - expression: >-
+      request.operation != 'UPDATE' ||
+      object.metadata.?labels[?'opamp.dev/predecessor'].orValue('') == oldObject.metadata.?labels[?'opamp.dev/predecessor'].orValue('') ||
+      request.userInfo.username == 'system:serviceaccount:opamp-system:opamp-operator' ||
+      variables.mayApprove
+    reason: Forbidden
+    message: only holders of the verb approve on agents.opamp.dev may set, change or remove the label opamp.dev/predecessor
 ---
 # Source: opamp-operator/templates/admission-policy.yaml
 # The operator can create Secrets. Without this policy, it could create a Secret that

@@ -24,6 +24,8 @@ use crate::api::{
 pub struct AgentView {
     /// The agent's instance UID.
     pub uid: InstanceUid,
+    /// The agent whose revocation also applies to this one.
+    pub predecessor: Option<InstanceUid>,
     /// The namespace in which the agent's object belongs. If the object is in another namespace, the writer moves it.
     pub namespace: String,
     /// The number of the claim within this process. Each new number claims the status with the next epoch. To claim
@@ -318,6 +320,7 @@ pub(super) mod tests {
         let owned =
             |pairs: &[(&str, &str)]| pairs.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
         AgentView {
+            predecessor: None,
             uid: InstanceUid::from_name("01900000-0000-7000-8000-000000000001").expect("a uid"),
             acceptance: Acceptance::Admitted,
             prerequisites: PrerequisitesView::default(),

@@ -248,7 +248,8 @@ mod tests {
             (
                 Acceptance::Revoked,
                 "Revoked",
-                "spec.access is Revoked; set it to Approved to let the agent enroll again",
+                "spec.access is Revoked, here or in the Agent that the label opamp.dev/predecessor names; set it to Approved to \
+     let the agent enroll again",
             ),
         ] {
             let found = desired_conditions(&AgentView { acceptance, ..view() }, &view().record, &[]);

@@ -60,7 +60,8 @@ pub const DENIED_MESSAGE: &str = "spec.access is Denied; set it to Approved to a
 
 /// The condition message of a revoked agent. It tells the user how to let the agent enroll again; its old certificates
 /// stay revoked.
-pub const REVOKED_MESSAGE: &str = "spec.access is Revoked; set it to Approved to let the agent enroll again";
+pub const REVOKED_MESSAGE: &str = "spec.access is Revoked, here or in the Agent that the label opamp.dev/predecessor names; set it to Approved to \
+     let the agent enroll again";
 
 /// Returns the command that approves an agent, ready to paste. It is the condition message of an agent that waits for
 /// approval.

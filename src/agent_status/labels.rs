@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::agent_view::AgentView;
-use crate::api::FLEET_LABEL;
+use crate::api::{FLEET_LABEL, PREDECESSOR_LABEL};
 
 /// The attributes that become labels.
 const LABELS: [(&str, &str); 5] = [
@@ -29,7 +29,11 @@ pub fn labels(view: &AgentView) -> Labels {
             (*label, description.get(attribute).filter(|value| is_legal(value)).map(ToOwned::to_owned))
         })
     });
-    std::iter::once(fleet).chain(described).collect()
+    let mut labels: Labels = std::iter::once(fleet).chain(described).collect();
+    if let Some(predecessor) = view.predecessor {
+        labels.insert(PREDECESSOR_LABEL, Some(predecessor.to_string()));
+    }
+    labels
 }
 
 /// Returns whether Kubernetes accepts the text as a label value. Rejects empty texts, because they have no meaning.

@@ -94,9 +94,11 @@ pub struct AgentSpec {
     ///
     /// Possible values:
     /// - `Approved`: the agent has the approval that its fleet may require.
-    /// - `Denied`: the agent is rejected. Its credentials stay valid.
-    /// - `Revoked`: the agent is rejected, and its certificates are no longer
-    ///   valid.
+    /// - `Denied`: the agent is rejected, and so is everything that uses its
+    ///   certificate, such as the agents behind a gateway. You can undo this.
+    /// - `Revoked`: the same, and its certificates become invalid for good.
+    ///   This also revokes the Agents whose label `opamp.dev/predecessor`
+    ///   names this one, because this agent has requested their instance UIDs.
     ///
     /// On an Agent in the operator's own namespace, `Denied` and `Revoked`
     /// apply to this agent in every namespace. Default: the fleet's
@@ -127,12 +129,14 @@ pub enum Access {
 }
 
 /// A request to offer a failed configuration again.
-#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[derive(Clone, Debug, Deserialize, Eq, KubeSchema, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Reoffer {
     /// The time of the request, such as `2026-11-29T12:00:00Z`. A request is
     /// granted once if it is later than the time in `status.reoffer`. An
     /// earlier or equal time has no effect.
+    #[x_kube(validation = Rule::new("self < timestamp('9999-01-01T00:00:00Z')")
+        .message("requestedAt: must be before the year 9999"))]
     pub requested_at: Time,
 }
 

@@ -12,6 +12,8 @@ pub struct CommandRequest {
     /// The time of the request, such as `2026-11-29T12:00:00Z`. The operator
     /// sends the command at most once, if this is at least a second later than
     /// the time in the status. A time in the future schedules the command.
+    #[x_kube(validation = Rule::new("self < timestamp('9999-01-01T00:00:00Z')")
+        .message("requestedAt: must be before the year 9999"))]
     pub requested_at: Time,
     /// Delays the command by a part of this period that depends on the agent's
     /// instance UID. Use it to give many agents the same request. In hours,

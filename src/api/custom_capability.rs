@@ -29,9 +29,8 @@ pub struct CustomCapability {
 #[x_kube(validation = Rule::new("self.url.startsWith('https://') || (!has(self.caFrom) && (!has(self.headers) || self.headers.all(header, !has(header.valueFrom))))")
     .message("sink: caFrom and headers from Secrets require an https URL"))]
 pub struct SinkSpec {
-    /// The `http` or `https` URL, of at most 2048 characters. The host must be
-    /// a Service of this namespace, such as `discovery.telemetry.svc`, unless
-    /// the operator's flag `--sink-hosts` allows others.
+    /// The `http` or `https` URL, of at most 2048 characters. The operator's
+    /// flag `--sink-hosts` must allow the host. By default, it allows none.
     #[schemars(length(min = 1, max = 2048))]
     #[x_kube(validation = Rule::new("self.matches('^https?://[^/?#@[:space:]]+(/[^#[:space:]]*)?$')")
         .message("url: must be an http or https URL such as http://discovery.telemetry.svc/events, without user or fragment"))]

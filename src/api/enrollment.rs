@@ -36,9 +36,9 @@ pub struct Enrollment {
     ///   `opamp.dev/enrollment-token`. The Secret's label `opamp.dev/fleet`
     ///   must name this fleet or be absent.
     /// - `ServiceAccount`: the token of a ServiceAccount. ServiceAccounts of
-    ///   this namespace use the audience `opamp.dev`; those in
-    ///   `serviceAccounts` use the audience `opamp.dev/` followed by this
-    ///   namespace.
+    ///   this namespace use the audience `opamp.dev`; those of other
+    ///   namespaces use `opamp.dev/` followed by this namespace. See
+    ///   `serviceAccounts`.
     /// - `Basic`: the user name and password in a Secret of this namespace of
     ///   type `kubernetes.io/basic-auth`. The Secret's label `opamp.dev/fleet`
     ///   must name this fleet.
@@ -52,9 +52,9 @@ pub struct Enrollment {
     #[schemars(with = "Vec<EnrollmentMethod>", length(max = 8))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub methods: Option<Vec<EnrollmentMethod>>,
-    /// ServiceAccounts of any namespace that may join with a token for the
-    /// audience `opamp.dev/` followed by the namespace of this fleet.
-    /// ServiceAccounts of this namespace need no entry. At most 64.
+    /// The ServiceAccounts that may join, at most 64. If the list has entries,
+    /// no other ServiceAccount may join. Default: all ServiceAccounts of this
+    /// namespace, so every pod there can read the fleet's configuration.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["namespace".into(), "name".into()]))]
@@ -182,11 +182,13 @@ pub struct CertificateSettings {
     /// Default: `Internal`.
     #[serde(default)]
     pub issuer: CertificateIssuer,
-    /// The cert-manager issuer. Set it only with `issuer: CertManager`.
+    /// The cert-manager issuer. Set it only with `issuer: CertManager`. Unless
+    /// it is an `Issuer`, the operator's flag `--allowed-issuers` must list it;
+    /// otherwise the fleet is `Stalled, IssuerNotAllowed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer_ref: Option<IssuerReference>,
-    /// How long a certificate is valid, in hours, minutes and seconds; at least
-    /// `1m`.
+    /// How long a certificate is valid, in hours, minutes and seconds; from
+    /// `1m` to `2160h`, which are 90 days.
     /// Default: `168h`.
     #[serde(default = "default_duration")]
     #[schemars(length(min = 2, max = 32))]
@@ -194,7 +196,9 @@ pub struct CertificateSettings {
         validation = Rule::new("self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')")
             .message("duration: must be hours, minutes and seconds such as 168h or 1h30m"),
         validation = Rule::new("!self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') || duration(self) >= duration('1m')")
-            .message("duration: must be at least 1m, so that there is time to renew")
+            .message("duration: must be at least 1m, so that there is time to renew"),
+        validation = Rule::new("!self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') || duration(self) <= duration('2160h')")
+            .message("duration: must be at most 2160h (90 days); the operator renews certificates by itself")
     )]
     pub duration: String,
     /// How long before its expiry a certificate is renewed. The exact time
@@ -227,7 +231,9 @@ impl CertificateSettings {
     /// Returns how long a certificate is valid.
     #[must_use]
     pub fn duration(&self) -> Duration {
-        duration::parse(&self.duration).unwrap_or(Duration::from_secs(168 * 3600))
+        // An object may be older than the rule of the schema.
+        const LONGEST: Duration = Duration::from_secs(2160 * 3600);
+        duration::parse(&self.duration).unwrap_or(Duration::from_secs(168 * 3600)).min(LONGEST)
     }
 
     /// Returns how long before its expiry a certificate is renewed. The result is always shorter than the validity
@@ -275,6 +281,21 @@ pub struct IssuerReference {
     #[serde(default = "default_issuer_group")]
     #[schemars(length(min = 1, max = 253))]
     pub group: String,
+}
+
+impl IssuerReference {
+    /// Returns whether this is a cert-manager `Issuer`, which belongs to the namespace of the request.
+    #[must_use]
+    pub fn is_namespaced(&self) -> bool {
+        self.kind == default_issuer_kind() && self.group == default_issuer_group()
+    }
+
+    /// Returns `KIND/NAME` for the group `cert-manager.io`, and `KIND.GROUP/NAME` for other groups.
+    #[must_use]
+    pub fn qualified_name(&self) -> String {
+        let Self { name, kind, group } = self;
+        if *group == default_issuer_group() { format!("{kind}/{name}") } else { format!("{kind}.{group}/{name}") }
+    }
 }
 
 fn default_issuer_kind() -> String {

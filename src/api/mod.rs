@@ -22,6 +22,7 @@ pub mod pod;
 pub mod reasons;
 pub mod remote_config;
 pub mod rollout;
+pub mod secrets;
 pub mod selector;
 #[cfg(test)]
 mod tests;
@@ -30,5 +31,8 @@ mod tests;
 pub const GROUP: &str = "opamp.dev";
 /// The label that names the fleet of an Agent or a Secret.
 pub const FLEET_LABEL: &str = "opamp.dev/fleet";
+/// Label of an Agent with the instance UID of its predecessor: the agent that requested this instance UID for itself,
+/// or whose certificate first used it. Revoking the predecessor revokes this agent, too.
+pub const PREDECESSOR_LABEL: &str = "opamp.dev/predecessor";
 /// The field manager of all writes.
 pub const FIELD_MANAGER: &str = "opamp-operator";

@@ -51,7 +51,7 @@ pub struct RolloutStrategy {
     /// more connected members refuse a completed revision, the fleet is
     /// `Stalled, AgentsFailed`. Default: `2%`.
     #[serde(default = "default_max_failures")]
-    #[schemars(extend("minimum" = 0, "pattern" = "^(100|[1-9]?[0-9])%$"))]
+    #[schemars(extend("minimum" = 0, "maximum" = 1_000_000, "pattern" = "^(100|[1-9]?[0-9])%$"))]
     pub max_failures: IntOrString,
     /// What happens if too many agents fail.
     ///

@@ -24,7 +24,7 @@ use super::{
     authorization_header::{PresentedCredential, read_credential},
     client_ca::ClientCas,
     error::{AuthenticationError, AuthenticationFailure},
-    failure_limiter::FailureLimiter,
+    failure_limiter::{FailureLimiter, FailureSource},
     metrics::{AuthenticationMetrics, AuthenticationOutcome, Method},
     service_account::{Claims, TokenReviewer, looks_like_jwt, parse_audience},
     static_credentials::{StaticCredentials, is_current},
@@ -223,9 +223,6 @@ impl Authenticator {
         if chain.is_empty() && matches!(credential, Ok(None)) {
             return (Method::Anonymous, Ok(Arc::clone(&self.anonymous)));
         }
-        if let Err(error) = self.check_failure_limit(peer.address, now.instant) {
-            return (Method::Unknown, Err(error.into()));
-        }
         match credential {
             Err(error) => (Method::Unknown, Err(error.into())),
             Ok(Some(credential)) => self.identify_by_authorization(&credential, peer.address, now).await,
@@ -283,6 +280,10 @@ impl Authenticator {
             PresentedCredential::Token(_) => (Method::EnrollmentToken, AuthenticationError::UnknownToken),
         };
         let found = self.credentials.load().secrets.find(digest, unknown, now.wall);
+        if !self.may_try_password(credential, &found, remote, now.instant) {
+            // The right password gets the same answer as a wrong one.
+            return (method, Err(unknown.into()));
+        }
         if let PresentedCredential::Token(token) = credential
             && found.as_ref().is_err_and(|failure| failure.error == unknown)
             && looks_like_jwt(token)
@@ -291,6 +292,29 @@ impl Authenticator {
             return (Method::ServiceAccount, reviewed.map_err(AuthenticationFailure::from));
         }
         (method, found)
+    }
+
+    /// Limits the guesses at a short password for each address and user. Tokens and long passwords cannot be guessed, so
+    /// they always pass, even if another client behind the same address keeps failing.
+    fn may_try_password(
+        &self,
+        credential: &PresentedCredential<'_>,
+        found: &Result<Arc<Principal>, AuthenticationFailure>,
+        remote: SocketAddr,
+        now: Instant,
+    ) -> bool {
+        let Some(user) = credential.user_of_short_password() else { return true };
+        if !self.credentials.load().secrets.has_user(&user) {
+            return true;
+        }
+        let (source, mut failures) = (FailureSource::user(remote, user), self.failures.lock());
+        if failures.retry_after(&source, now).is_some() {
+            return false;
+        }
+        if found.is_err() {
+            failures.record(source, now);
+        }
+        true
     }
 
     /// Asks the API server to review a token, but only if the token would admit the agent if it is genuine.
@@ -336,8 +360,8 @@ impl Authenticator {
         self.fleet_cache.load().admits(EnrollingClient::from(principal))
     }
 
-    fn check_failure_limit(&self, remote: SocketAddr, now: Instant) -> Result<(), AuthenticationError> {
-        match self.failures.lock().retry_after(remote, now) {
+    pub(super) fn check_failure_limit(&self, remote: SocketAddr, now: Instant) -> Result<(), AuthenticationError> {
+        match self.failures.lock().retry_after(&remote.into(), now) {
             Some(retry_after) => Err(AuthenticationError::TooManyFailures { retry_after }),
             None => Ok(()),
         }
@@ -353,6 +377,6 @@ struct PendingAttempt<'a> {
 
 impl Drop for PendingAttempt<'_> {
     fn drop(&mut self) {
-        self.authenticator.failures.lock().record(self.remote, opamp_server::now().instant);
+        self.authenticator.failures.lock().record(self.remote.into(), opamp_server::now().instant);
     }
 }

@@ -1,9 +1,10 @@
 //! Reads the `Authorization` header of a request (RFC 9110 §11.6.2).
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderMap, header::AUTHORIZATION};
 use sha2::{Digest as _, Sha256};
 
-use super::error::AuthenticationError;
+use super::{error::AuthenticationError, static_credentials::MIN_TOKEN_LENGTH};
 use crate::authentication::principal::SecretDigest;
 
 /// Maximum length of the header value. Tokens of ServiceAccounts have about 1 KiB.
@@ -26,6 +27,14 @@ impl PresentedCredential<'_> {
             Self::Password(pair) => Sha256::new_with_prefix("Basic ").chain_update(pair),
         };
         SecretDigest(hasher.finalize().into())
+    }
+
+    /// Returns the user name if this is a password that is short enough to be guessed.
+    pub(super) fn user_of_short_password(&self) -> Option<String> {
+        let Self::Password(pair) = self else { return None };
+        let pair = String::from_utf8(STANDARD.decode(pair).ok()?).ok()?;
+        let (user, password) = pair.split_once(':')?;
+        (password.len() < MIN_TOKEN_LENGTH).then(|| user.to_owned())
     }
 }
 

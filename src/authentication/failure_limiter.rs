@@ -1,4 +1,4 @@
-//! Slows down guessing: limits the failed attempts of each address. Successful attempts do not count.
+//! Slows down guessing: limits the failed attempts of each source. Successful attempts do not count.
 
 use std::{
     collections::HashMap,
@@ -16,22 +16,42 @@ const RATE: Rate = Rate { burst: 10, interval: Duration::from_secs(1) };
 /// Maximum number of sources that are remembered. Above it, the half with the fewest failures is forgotten.
 const MAX_SOURCES: usize = 10_000;
 
-/// The sources with recent failures: IPv4 addresses, and the /64 prefixes of IPv6 addresses, which belong to one
-/// subscriber each.
+/// Where attempts come from.
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+pub(super) struct FailureSource {
+    /// An IPv4 address, or the /64 prefix of an IPv6 address, which belongs to one subscriber.
+    network: IpAddr,
+    /// Narrows the source to the attempts for one user name.
+    user: Option<String>,
+}
+
+impl FailureSource {
+    pub(super) fn user(client: SocketAddr, user: String) -> Self {
+        Self { user: Some(user), ..client.into() }
+    }
+}
+
+impl From<SocketAddr> for FailureSource {
+    fn from(client: SocketAddr) -> Self {
+        Self { network: network_of(client.ip()), user: None }
+    }
+}
+
+/// The sources with recent failures.
 #[derive(Debug, Default)]
 pub(super) struct FailureLimiter {
-    buckets: HashMap<IpAddr, TokenBucket>,
+    buckets: HashMap<FailureSource, TokenBucket>,
 }
 
 impl FailureLimiter {
     /// Returns how long a client must wait, or `None` if its next attempt is checked.
-    pub(super) fn retry_after(&self, client: SocketAddr, now: Instant) -> Option<Duration> {
-        Some(self.buckets.get(&network_of(client.ip()))?.empty_until(RATE, now)? - now)
+    pub(super) fn retry_after(&self, source: &FailureSource, now: Instant) -> Option<Duration> {
+        Some(self.buckets.get(source)?.empty_until(RATE, now)? - now)
     }
 
     /// Records a failed attempt.
-    pub(super) fn record(&mut self, client: SocketAddr, now: Instant) {
-        self.buckets.entry(network_of(client.ip())).or_default().take(1, RATE, now);
+    pub(super) fn record(&mut self, source: FailureSource, now: Instant) {
+        self.buckets.entry(source).or_default().take(1, RATE, now);
         if self.buckets.len() > MAX_SOURCES {
             let mut buckets: Vec<_> = self.buckets.values().copied().collect();
             let median = *buckets.select_nth_unstable(MAX_SOURCES / 2).1;
@@ -44,8 +64,8 @@ impl FailureLimiter {
 mod tests {
     use super::*;
 
-    fn client(address: &str) -> SocketAddr {
-        SocketAddr::new(address.parse().unwrap(), 4711)
+    fn client(address: &str) -> FailureSource {
+        SocketAddr::new(address.parse().unwrap(), 4711).into()
     }
 
     #[test]
@@ -54,14 +74,14 @@ mod tests {
         let mut looked_at = 0;
         for step in 0..600_u32 {
             let now = start + Duration::from_millis(100) * step;
-            if failures.retry_after(guesser, now).is_none() {
-                failures.record(guesser, now);
+            if failures.retry_after(&guesser, now).is_none() {
+                failures.record(guesser.clone(), now);
                 looked_at += 1;
             }
         }
         assert_eq!(looked_at, 10 + 59, "600 attempts in a minute");
-        assert_eq!(failures.retry_after(client("192.0.2.2"), start), None, "another address");
-        let wait = failures.retry_after(guesser, start + Duration::from_millis(59_900)).unwrap();
+        assert_eq!(failures.retry_after(&client("192.0.2.2"), start), None, "another address");
+        let wait = failures.retry_after(&guesser, start + Duration::from_millis(59_900)).unwrap();
         assert!(wait <= Duration::from_secs(1), "{wait:?}");
     }
 
@@ -77,7 +97,7 @@ mod tests {
         ] {
             let mut failures = FailureLimiter::default();
             (0..10).for_each(|_| failures.record(client(one), now));
-            assert_eq!(failures.retry_after(client(other), now).is_some(), expected, "{one}, {other}");
+            assert_eq!(failures.retry_after(&client(other), now).is_some(), expected, "{one}, {other}");
         }
     }
 
@@ -85,11 +105,11 @@ mod tests {
     fn failure_limiter_is_bounded_and_keeps_sources_with_most_failures() {
         let (mut failures, start) = (FailureLimiter::default(), Instant::now());
         let guesser = client("192.0.2.1");
-        (0..10).for_each(|_| failures.record(guesser, start));
+        (0..10).for_each(|_| failures.record(guesser.clone(), start));
         for number in 0..50_000_u32 {
-            failures.record(((0x0a00_0000 + number).to_be_bytes(), 4711).into(), start);
+            failures.record(SocketAddr::from(((0x0a00_0000 + number).to_be_bytes(), 4711)).into(), start);
             assert!(failures.buckets.len() <= MAX_SOURCES);
         }
-        assert!(failures.retry_after(guesser, start).is_some());
+        assert!(failures.retry_after(&guesser, start).is_some());
     }
 }

@@ -41,6 +41,7 @@ mod refusal;
 mod secret_watcher;
 pub(crate) mod senders;
 pub(crate) mod service_account;
+mod signing_keys;
 mod static_credentials;
 mod tls;
 

@@ -21,16 +21,19 @@ impl Authenticator {
     pub(super) fn refuse(
         &self,
         method: Method,
-        failure: AuthenticationFailure,
+        mut failure: AuthenticationFailure,
         remote: SocketAddr,
         now: Instant,
     ) -> ConnectionRefusal {
-        let error = failure.error;
         // A client that presents a certificate has its private key, so it does not guess. An agent with an expired
         // certificate must not block other agents behind the same address.
-        if error.outcome() == AuthenticationOutcome::Refused && method != Method::ClientCertificate {
-            self.failures.lock().record(remote, now);
+        if failure.error.outcome() == AuthenticationOutcome::Refused && method != Method::ClientCertificate {
+            match self.check_failure_limit(remote, now) {
+                Ok(()) => self.failures.lock().record(remote.into(), now),
+                Err(too_many) => failure = too_many.into(),
+            }
         }
+        let error = failure.error;
         self.record_refusal(method, failure, remote, now);
         if let AuthenticationError::TooManyFailures { retry_after } = error {
             return ConnectionRefusal::TooManyFailures { retry_after };

@@ -66,21 +66,26 @@ impl SenderAuthorizer {
         namespace: &str,
         uid: InstanceUid,
     ) -> Result<String, SenderError> {
-        if self.failures.lock().retry_after(remote, now().instant).is_some() {
-            return Err(SenderError::TooManyRequests);
-        }
-        let result = match self.identify(headers).await {
+        let check = || match self.failures.lock().retry_after(&remote.into(), now().instant) {
+            Some(retry_after) => Err(AuthenticationError::TooManyFailures { retry_after }),
+            None => Ok(()),
+        };
+        match self.identify(headers, check).await {
             Ok(Identity::ServiceAccount { namespace: home, name }) => self.review((&home, &name), namespace, uid).await,
             Err(AuthenticationError::Unavailable) => Err(SenderError::Unavailable("the token review failed".into())),
-            Ok(_) | Err(_) => Err(SenderError::Unauthorized),
-        };
-        if matches!(result, Err(SenderError::Unauthorized | SenderError::Forbidden(_))) {
-            self.failures.lock().record(remote, now().instant);
+            Ok(_) | Err(_) if check().is_err() => Err(SenderError::TooManyRequests),
+            Ok(_) | Err(_) => {
+                self.failures.lock().record(remote.into(), now().instant);
+                Err(SenderError::Unauthorized)
+            }
         }
-        result
     }
 
-    async fn identify(&self, headers: &HeaderMap) -> Result<Identity, AuthenticationError> {
+    async fn identify(
+        &self,
+        headers: &HeaderMap,
+        check: impl Fn() -> Result<(), AuthenticationError>,
+    ) -> Result<Identity, AuthenticationError> {
         let Some(credential @ PresentedCredential::Token(token)) = read_credential(headers)? else {
             return Err(AuthenticationError::NoCredential);
         };
@@ -88,7 +93,7 @@ impl SenderAuthorizer {
         if claims.expires <= now().wall {
             return Err(AuthenticationError::Expired);
         }
-        Ok(self.tokens.review(token, credential.digest(), &claims, || Ok(())).await?.identity.clone())
+        Ok(self.tokens.review(token, credential.digest(), &claims, check).await?.identity.clone())
     }
 
     async fn review(

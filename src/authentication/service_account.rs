@@ -18,6 +18,7 @@ use tokio::{sync::Mutex as AsyncMutex, time::timeout};
 use super::{
     error::AuthenticationError,
     metrics::{AuthenticationMetrics, ReviewOutcome},
+    signing_keys::SigningKeys,
 };
 use crate::{
     api::{
@@ -60,7 +61,10 @@ struct CachedTokenReview {
 #[derive(Debug)]
 struct ReviewState {
     answers: HashMap<SecretDigest, CachedTokenReview>,
+    /// The budget for all tokens.
     reviews: TokenBucket,
+    /// A further budget for each namespace. Only tokens with a valid signature can use it.
+    signed_reviews: HashMap<String, TokenBucket>,
     unreachable_until: Instant,
 }
 
@@ -79,12 +83,10 @@ impl ReviewState {
         holder.ok_or(AuthenticationError::Unavailable)
     }
 
-    /// Takes one review from the budget. Returns a result if the token need not or cannot be reviewed.
-    fn begin_review(&mut self, token: SecretDigest, now: Instant) -> Option<TokenReviewResult> {
-        if let Some(result) = self.cached_result(token, now) {
-            return Some(result);
-        }
-        self.reviews.try_take(RATE, now).is_err().then(|| self.last_accepted(token))
+    /// Takes one review from the budget of a namespace. Returns whether there was one.
+    fn take_signed_review(&mut self, namespace: &str, now: Instant) -> bool {
+        self.signed_reviews.retain(|_, bucket| bucket.tokens(RATE, now) < RATE.burst);
+        self.signed_reviews.entry(namespace.into()).or_default().try_take(RATE, now).is_ok()
     }
 
     fn remember(&mut self, token: SecretDigest, result: TokenReviewResult, now: Instant) {
@@ -102,6 +104,7 @@ impl ReviewState {
 /// Reviews tokens for this replica.
 pub(super) struct TokenReviewer {
     api: Api<TokenReview>,
+    keys: SigningKeys,
     /// Locked only during a lookup.
     state: Mutex<ReviewState>,
     /// Each review holds the lock that belongs to its token. Other requests with the same token wait for the answer.
@@ -113,9 +116,15 @@ pub(super) struct TokenReviewer {
 
 impl TokenReviewer {
     pub(super) fn new(client: Client, metrics: AuthenticationMetrics) -> Self {
-        let state = ReviewState { answers: HashMap::new(), reviews: TokenBucket::default(), unreachable_until: now() };
+        let state = ReviewState {
+            answers: HashMap::new(),
+            reviews: TokenBucket::default(),
+            signed_reviews: HashMap::new(),
+            unreachable_until: now(),
+        };
         Self {
-            api: Api::all(client),
+            api: Api::all(client.clone()),
+            keys: SigningKeys::new(client),
             state: Mutex::new(state),
             locks: <[_; MAX_CONCURRENT_REVIEWS]>::default(),
             warnings: LogLimiter::new(WARNING_INTERVAL, 1),
@@ -123,8 +132,8 @@ impl TokenReviewer {
         }
     }
 
-    /// Returns the holder of a token, from the cache or from the API server. Calls `check` again before the request is
-    /// sent, so that queued clients are refused once their address has failed too often.
+    /// Returns the holder of a token, from the cache or from the API server. `check` fails if the address of the client
+    /// has failed too often.
     pub(super) async fn review(
         &self,
         token: &str,
@@ -139,9 +148,14 @@ impl TokenReviewer {
         let Ok(_turn) = timeout(QUEUE_TIMEOUT, lock.lock()).await else {
             return self.state.lock().last_accepted(digest);
         };
-        check()?;
-        if let Some(result) = self.state.lock().begin_review(digest, now()) {
+        if let Some(result) = self.state.lock().cached_result(digest, now()) {
             return result;
+        }
+        let limit = check();
+        let has_budget = limit.is_ok() && self.state.lock().reviews.try_take(RATE, now()).is_ok();
+        if !has_budget && !self.take_signed_review(token, claims).await {
+            limit?;
+            return self.state.lock().last_accepted(digest);
         }
         match self.send(token, claims).await {
             Ok(result) => {
@@ -157,6 +171,12 @@ impl TokenReviewer {
                 state.last_accepted(digest)
             }
         }
+    }
+
+    /// Lets a genuine token pass although other clients have used up a limit, for example with forged tokens.
+    async fn take_signed_review(&self, token: &str, claims: &Claims) -> bool {
+        let namespace = claims.account.namespace().unwrap_or_default();
+        self.keys.have_signed(token).await && self.state.lock().take_signed_review(namespace, now())
     }
 
     /// Asks the API server. The outer error describes why there is no answer.
@@ -383,8 +403,12 @@ pub(super) mod tests {
     #[test]
     fn token_review_cache_is_bounded_and_evicts_refused_tokens_first() {
         let now = now();
-        let mut state =
-            ReviewState { answers: HashMap::new(), reviews: TokenBucket::default(), unreachable_until: now };
+        let mut state = ReviewState {
+            answers: HashMap::new(),
+            reviews: TokenBucket::default(),
+            signed_reviews: HashMap::new(),
+            unreachable_until: now,
+        };
         let token = |number: u64| {
             let mut digest = [0; 32];
             digest[..8].copy_from_slice(&number.to_be_bytes());

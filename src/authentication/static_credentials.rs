@@ -1,7 +1,7 @@
 //! Tokens and passwords from Secrets. Only their digests are kept, never their text.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap, HashSet},
     sync::Arc,
 };
 
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Minimum length of a token. Shorter tokens could be guessed; 16 random characters have at least 64 bits.
-const MIN_TOKEN_LENGTH: usize = 16;
+pub(super) const MIN_TOKEN_LENGTH: usize = 16;
 /// Maximum length of a token, and of a user with a password in Base64. The header also contains the scheme and a space.
 const MAX_LENGTH: usize = MAX_HEADER_LENGTH - "Bearer ".len();
 /// Maximum length of a user name. It is part of the identity, which objects and logs contain.
@@ -98,17 +98,27 @@ pub(super) fn is_current(principal: &Principal, now: Timestamp) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct StaticCredentials {
     principals: HashMap<SecretDigest, Vec<Arc<Principal>>>,
+    users: HashSet<String>,
 }
 
 impl StaticCredentials {
     pub(super) fn new<'a>(holders: impl Iterator<Item = &'a Arc<Principal>>) -> Self {
         let mut principals: HashMap<_, Vec<_>> = HashMap::new();
+        let mut users = HashSet::new();
         for principal in holders {
+            if let Identity::Basic { user, .. } = &principal.identity {
+                users.insert(user.clone());
+            }
             if let Proof::Secret { digest, .. } = principal.proof {
                 principals.entry(digest).or_default().push(Arc::clone(principal));
             }
         }
-        Self { principals }
+        Self { principals, users }
+    }
+
+    /// Returns whether a Secret contains a password for this user name.
+    pub(super) fn has_user(&self, user: &str) -> bool {
+        self.users.contains(user)
     }
 
     /// Returns the holder of the valid credential with this digest, or the error `unknown` if there is none. If several

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 use opamp::{
     InstanceUid,
     reports::{EffectiveConfigSummary, EffectiveConfigText},
-    session::{ConnectionId, OneTimeMessage, Outbound},
+    session::{ConnectionId, OneTimeMessage, Outbound, ReidentificationReason},
 };
 use prometheus_client::metrics::counter::Counter;
 
@@ -51,8 +51,8 @@ pub enum AgentAction {
     SubmitRequest(CertificateSubmission),
     AuditRefusedRequest(CertificateHolder, String),
     Audit(AccessDecision),
-    /// Remembers, counts and audits the new instance UID of a client, with one fixed word as the reason.
-    RecordNewUid(AgentClient, InstanceUid, &'static str),
+    /// Remembers, counts and audits the new instance UID of a client.
+    RecordNewUid(AgentClient, InstanceUid, ReidentificationReason),
     /// Tells the fleet that an agent without a valid certificate has enrolled again with this identity.
     ReportReenrollment(Arc<FleetEntry>, Identity),
     Count(fn(&SessionMetrics) -> &Counter),

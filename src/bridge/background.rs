@@ -15,7 +15,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{Bridge, agent_state::AgentState, client::AgentClient};
-use crate::authentication::principal::Principal;
+use crate::{
+    agent_status::{agent_cache::AgentChange, agent_summary::AgentSummary},
+    authentication::principal::Principal,
+};
 
 /// Number of sessions that are processed before other tasks can run.
 const BATCH_SIZE: usize = 256;
@@ -51,7 +54,7 @@ impl Bridge {
                 Ok(()) = credentials.changed() => self.check_credentials().await,
                 Ok(()) = trust.changed() => self.check_credentials().await,
                 change = changes.recv() => match change {
-                    Ok(change) => self.reconcile(change.uid),
+                    Ok(change) => self.follow_object(&change).await,
                     Err(RecvError::Lagged(_)) => self.reconcile_all().await,
                     Err(RecvError::Closed) => return,
                 },
@@ -88,6 +91,22 @@ impl Bridge {
                 }
             }
         }
+    }
+
+    /// Updates an agent whose object has changed. If it was denied, also updates all who use its certificate.
+    async fn follow_object(&self, change: &AgentChange) {
+        self.reconcile(change.uid);
+        let is_denied = |object: &Option<Arc<AgentSummary>>| object.as_ref().is_some_and(|object| object.is_denied());
+        if is_denied(&change.before) || !is_denied(&change.after) {
+            return;
+        }
+        in_batches(self.sessions.uids(), |uid| {
+            let holder = self.sessions.inspect(uid, |state| state.principal()?.identity.issued_to());
+            if holder.flatten() == Some(change.uid) {
+                self.reconcile(uid);
+            }
+        })
+        .await;
     }
 
     async fn reconcile_all(&self) {

@@ -25,6 +25,8 @@ const MAX_RETRY_JITTER: Duration = Duration::from_secs(30);
 pub enum DisconnectReason {
     /// A user has denied or revoked the agent.
     AccessDenied(AccessDenial),
+    /// The client uses the certificate of another agent, which a user has denied or revoked.
+    CertificateDenied,
     /// The credential of the connection is no longer valid.
     CredentialInvalid,
     /// No fleet accepts the agent's identity any more.
@@ -41,6 +43,7 @@ impl DisconnectReason {
         match self {
             Self::AccessDenied(AccessDenial::Denied) => ("Denied", "this agent has been denied"),
             Self::AccessDenied(AccessDenial::Revoked) => ("Revoked", "this agent has been revoked"),
+            Self::CertificateDenied => ("CertificateDenied", "the holder of this certificate has been denied"),
             Self::CredentialInvalid => ("CredentialInvalid", "the credential is no longer valid"),
             Self::NotAdmitted => ("NotAdmitted", "no fleet admits this identity"),
             Self::NotAGateway => {

@@ -7,7 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use opamp::{InstanceUid, session::Channel};
+use opamp::{
+    InstanceUid,
+    session::{Channel, ReidentificationReason},
+};
 
 use super::client::AgentClient;
 use crate::api::identity::Identity;
@@ -24,9 +27,16 @@ pub struct RenamedUids {
     limit: usize,
 }
 
+/// Why an agent has a new instance UID.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Renaming {
+    pub previous: InstanceUid,
+    pub reason: ReidentificationReason,
+}
+
 #[derive(Debug)]
 struct AssignedUid {
-    previous: InstanceUid,
+    renaming: Renaming,
     at: Instant,
     /// The client, while it may need the new instance UID again.
     sender: Option<DuplicateUidSender>,
@@ -48,7 +58,7 @@ impl RenamedUids {
     }
 
     /// Records a new instance UID.
-    pub fn record(&mut self, to: InstanceUid, previous: InstanceUid, sender: Option<DuplicateUidSender>, now: Instant) {
+    pub fn record(&mut self, to: InstanceUid, renaming: Renaming, sender: Option<DuplicateUidSender>, now: Instant) {
         while let Some((&oldest, first)) = self.assigned.first_key_value()
             && (self.assigned.len() >= self.limit || first.at + RETENTION <= now)
         {
@@ -56,7 +66,7 @@ impl RenamedUids {
             self.assigned.remove(&oldest);
         }
         self.pending.extend(sender.clone().map(|sender| (sender, to)));
-        self.assigned.insert(to, AssignedUid { previous, at: now, sender });
+        self.assigned.insert(to, AssignedUid { renaming, at: now, sender });
     }
 
     /// Returns the instance UID that the client has received but does not use yet.
@@ -67,7 +77,8 @@ impl RenamedUids {
     /// Assigns a new instance UID to a client.
     pub fn assign(&mut self, sender: DuplicateUidSender, now: Instant) -> InstanceUid {
         let new_uid = InstanceUid::generate();
-        self.record(new_uid, sender.0, Some(sender), now);
+        let renaming = Renaming { previous: sender.0, reason: ReidentificationReason::Duplicate };
+        self.record(new_uid, renaming, Some(sender), now);
         new_uid
     }
 
@@ -80,9 +91,9 @@ impl RenamedUids {
         }
     }
 
-    /// Returns the previous instance UID of the agent to which this one was assigned.
-    pub fn previous_uid(&self, new_uid: InstanceUid) -> Option<InstanceUid> {
-        self.assigned.get(&new_uid).map(|assigned| assigned.previous)
+    /// Returns why this instance UID was assigned, and to whom.
+    pub fn renaming(&self, new_uid: InstanceUid) -> Option<Renaming> {
+        self.assigned.get(&new_uid).map(|assigned| assigned.renaming)
     }
 }
 
@@ -112,9 +123,9 @@ mod tests {
         let first = renamed.assign(socket(1), start);
         let second = renamed.assign(socket(2), start + Duration::from_secs(1));
         renamed.confirm_use(first);
-        assert_eq!(renamed.previous_uid(first), Some(uid()), "also after its first use");
+        assert_eq!(renamed.renaming(first).map(|it| it.previous), Some(uid()), "also after its first use");
         renamed.assign(socket(3), start + RETENTION);
-        assert_eq!([first, second].map(|new| renamed.previous_uid(new)), [None, Some(uid())]);
+        assert_eq!([first, second].map(|new| renamed.renaming(new).map(|it| it.previous)), [None, Some(uid())]);
     }
 
     #[test]
@@ -136,7 +147,12 @@ mod tests {
         renamed.confirm_use(assigned[0]);
         assert_eq!(renamed.pending_uid(&socket(1)), None, "in use");
         let by_session = InstanceUid::generate();
-        renamed.record(by_session, uid(), Some(socket(3)), start + RETENTION);
+        renamed.record(
+            by_session,
+            Renaming { previous: uid(), reason: ReidentificationReason::Duplicate },
+            Some(socket(3)),
+            start + RETENTION,
+        );
         assert_eq!(renamed.pending_uid(&poll(2)), None, "expired");
         assert_eq!(renamed.pending_uid(&socket(3)), Some(by_session));
     }

@@ -51,6 +51,8 @@ pub struct AgentInputs<'a> {
     pub trust: Arc<TrustSnapshot>,
     /// The agent's objects in all namespaces.
     pub objects: Vec<Arc<AgentSummary>>,
+    /// The objects of the other agents whose certificates the agent's client and the message's sender use.
+    pub certificate_holders: Vec<Arc<AgentSummary>>,
     /// The agent's certificates and requests in all namespaces.
     pub certificates: Vec<Arc<AgentCertificate>>,
     pub are_certificates_synced: bool,

@@ -4,14 +4,21 @@ use std::sync::Arc;
 
 use opamp::{
     InstanceUid,
-    session::{Channel, ConnectionId, Outbound},
+    session::{Channel, ConnectionId, Outbound, ReidentificationReason},
     shares::{ShareKey, ShareUsage},
 };
 use opamp_server::now;
 
 use super::{
-    Bridge, actions::AgentAction, client::AgentClient, connections::Detachment, duplicate_uid::DuplicateUidSender,
-    inputs::AgentInputs, pending_approvals::ApprovalSlot, registry::AgentSlot, update::AgentUpdate,
+    Bridge,
+    actions::AgentAction,
+    client::AgentClient,
+    connections::Detachment,
+    duplicate_uid::{DuplicateUidSender, Renaming},
+    inputs::AgentInputs,
+    pending_approvals::ApprovalSlot,
+    registry::AgentSlot,
+    update::AgentUpdate,
 };
 use crate::{
     authentication::{
@@ -61,6 +68,9 @@ impl Bridge {
         mut principals: Vec<Arc<Principal>>,
     ) -> AgentInputs<'_> {
         let now = now();
+        let holders = principals.iter().filter_map(|principal| principal.identity.issued_to());
+        let other_holders = holders.filter(|holder| *holder != uid);
+        let certificate_holders = other_holders.flat_map(|holder| self.parts.agent_cache.get(&holder)).collect();
         principals.retain(|principal| !self.parts.credentials.is_valid(principal, now.wall));
         AgentInputs {
             settings: &self.settings,
@@ -70,6 +80,7 @@ impl Bridge {
             fleets: self.parts.fleet_cache.load(),
             trust: self.parts.trust.snapshot(),
             objects: self.parts.agent_cache.get(&uid),
+            certificate_holders,
             are_certificates_synced: self.parts.certificates.is_synced(),
             certificates: self.parts.certificates.of_agent(&uid),
             invalid_principals: principals,
@@ -103,8 +114,12 @@ impl Bridge {
             AgentAction::RecordNewUid(client, new_uid, reason) => {
                 // Over HTTP, the session recognizes the client by its sequence numbers.
                 let sender = client.channel().socket().map(|_| DuplicateUidSender::of(uid, &client));
-                self.renamed_uids.lock().record(new_uid, uid, sender, now().instant);
-                self.audit_new_uid(uid, &client, reason);
+                self.renamed_uids.lock().record(new_uid, Renaming { previous: uid, reason }, sender, now().instant);
+                let word = match reason {
+                    ReidentificationReason::Requested => "Requested",
+                    ReidentificationReason::Duplicate => "Duplicate",
+                };
+                self.audit_new_uid(uid, &client, word);
             }
             AgentAction::ReportReenrollment(fleet, identity) => {
                 self.parts.credentials.report_reenrollment((&fleet.namespace, &fleet.name), uid, &identity);

@@ -11,7 +11,7 @@ use opamp::{
     inbound::{Inbound, decode},
     memory::OverBudget,
     reports::attributes,
-    session::{self, Channel},
+    session::{self, Channel, ReidentificationReason},
     time::Now,
     violation::Violation,
 };
@@ -22,17 +22,17 @@ use opamp_server::{
 use super::{
     Bridge,
     agent_state::{AgentState, PreviousUid, SESSION_BYTES},
-    authorize::{AuthorizationError, UidConflict},
+    authorize::{AuthorizationError, UidConflict, access_denial},
     client::AgentClient,
     connections::{AgentRegistration, Detachment},
     disconnect::{DisconnectReason, RETRY_AFTER_DENIAL, RETRY_AFTER_OVERLOAD, unavailable},
-    duplicate_uid::DuplicateUidSender,
+    duplicate_uid::{DuplicateUidSender, Renaming},
     pending_approvals::ApprovalWait,
     redaction::{KnownSecrets, redact_message, searched_bytes},
     registry::AgentSlot,
     update::AgentUpdate,
 };
-use crate::authentication::audit::AccessOutcome;
+use crate::{authentication::audit::AccessOutcome, fleets::FleetSnapshot};
 
 /// A message of this size adds almost nothing to a session, so the bridge accepts it even from a client that has used up
 /// its memory. A heartbeat, a goodbye and the status of an offer fit.
@@ -191,7 +191,13 @@ impl Bridge {
         let mut state = AgentState::new(uid, memory, &inputs.objects, self.settings.http_silence);
         // The writer may still know a claim number of a dropped session. This session must not repeat it.
         state.status.claim_number = rand::random_range(0..u64::MAX / 2);
-        let previous = self.renamed_uids.lock().previous_uid(uid);
+        let renaming = self.renamed_uids.lock().renaming(uid);
+        if let Some(Renaming { previous, reason: ReidentificationReason::Requested }) = renaming
+            && state.object.is_none()
+        {
+            state.predecessor = self.check_requester(previous, client, &inputs.fleets)?;
+        }
+        let previous = renaming.map(|renaming| renaming.previous);
         state.previous_uid = previous.map(|uid| Box::new(PreviousUid { uid, until: None }));
         AgentUpdate::begin(&mut state, &inputs, None).admit(client, registration)?;
         let slot = self.sessions.insert(state).ok_or(AuthorizationError::NoCapacity)?;
@@ -200,6 +206,21 @@ impl Bridge {
             self.update(previous, |update| update.confirm_new_uid(uid));
         }
         Ok(slot)
+    }
+
+    /// Checks the agent that has requested a new instance UID, at the first use of that. Returns it as the predecessor,
+    /// unless it has no object: an agent without an instance UID sends its request with a temporary one (A2S-03).
+    fn check_requester(
+        &self,
+        requester: InstanceUid,
+        client: &AgentClient,
+        fleets: &FleetSnapshot,
+    ) -> Result<Option<InstanceUid>, AuthorizationError> {
+        let objects = self.parts.agent_cache.get(&requester);
+        match access_denial(client.principal.as_ref().into(), &objects, &self.settings.own_namespace, fleets) {
+            Some(denial) => Err(AuthorizationError::NoAccess(DisconnectReason::AccessDenied(denial))),
+            None => Ok((!objects.is_empty()).then_some(requester)),
+        }
     }
 
     /// Returns the reply to a message that the session does not process.

@@ -16,9 +16,8 @@ use super::{
     pem::{PemError, read_certificates, write_certificates},
     revocation_list::Revocations,
 };
+use crate::api::secrets::CA_NAME;
 
-/// The name of the CA's Secret and of its ConfigMap.
-pub const CA_NAME: &str = "opamp-ca";
 /// The name of the ConfigMap with the revoked certificates.
 pub const REVOCATIONS_NAME: &str = "opamp-crl";
 /// Key of the signed revocation list in PEM.
@@ -168,7 +167,7 @@ mod tests {
     #[test]
     fn published_revocations_round_trip_through_their_config_map() {
         let (ca, revocations) = (authority(), Revocations::default());
-        let (list, signed_by) = (revocations.sign(&ca, 7, at(0)).unwrap(), ca.fields().key);
+        let (list, signed_by) = (revocations.sign(&ca, &[], 7, at(0)).unwrap(), ca.fields().key);
         let written = PublishedRevocations { number: 7, signed_at: at(0), signed_by, revocations, list };
         assert_eq!(PublishedRevocations::read(&written.to_config_map("opamp-system")), Ok(written));
     }

@@ -21,22 +21,31 @@ use super::{
 
 /// How long a signed list is valid. The leader signs a new one every day.
 const VALIDITY: Duration = Duration::from_secs(7 * 86_400);
-/// Maximum number of entries. An entry takes about 134 bytes of a ConfigMap, which can contain 1 MiB.
-pub const MAX_REVOKED: usize = 7_500;
+/// Maximum number of entries. An entry takes about 138 bytes of a ConfigMap, which can contain 1 MiB. The rest is for the
+/// signatures of previous CAs.
+pub const MAX_REVOKED: usize = 7_000;
 
-/// Identifies the holder of a revoked certificate: the first 12 bytes of a digest of the fleet's namespace and the
-/// agent's `instance_uid`. This is long enough that an attacker cannot find another agent with the same id, and short
-/// because one object may contain thousands.
+/// The part of a [`HolderId`] that depends only on the namespace.
+const NAMESPACE_BYTES: usize = 3;
+
+/// Identifies the holder of a revoked certificate: 3 bytes of a digest of the fleet's namespace, and 12 bytes of a
+/// digest of the namespace and the agent's `instance_uid`. This is long enough that an attacker cannot find another
+/// agent with the same id, and short because one object may contain thousands.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub struct HolderId([u8; 12]);
+pub struct HolderId([u8; 15]);
 
 impl HolderId {
     /// Returns the id of an agent in this namespace.
     pub fn of(namespace: &str, agent: &InstanceUid) -> Self {
         let digest = Sha256::new().chain_update(namespace).chain_update([0]).chain_update(agent.as_bytes()).finalize();
-        let mut beginning = [0; 12];
-        beginning.copy_from_slice(&digest[..12]);
-        Self(beginning)
+        let mut id = [0; 15];
+        id[..NAMESPACE_BYTES].copy_from_slice(&Sha256::digest(namespace)[..NAMESPACE_BYTES]);
+        id[NAMESPACE_BYTES..].copy_from_slice(&digest[..12]);
+        Self(id)
+    }
+
+    fn namespace(self) -> [u8; NAMESPACE_BYTES] {
+        std::array::from_fn(|index| self.0[index])
     }
 
     /// Returns a serial number that no certificate has, for an entry that stands for all certificates of the holder.
@@ -65,6 +74,8 @@ pub struct Revocation {
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Revocations {
     entries: BTreeMap<(KeyId, Serial), Revocation>,
+    /// The number of entries of each namespace.
+    namespaces: HashMap<[u8; NAMESPACE_BYTES], usize>,
     /// When the certificates of each holder were last revoked.
     holders: HashMap<HolderId, Timestamp>,
 }
@@ -79,6 +90,9 @@ impl Revocations {
     /// the certificates that the holder received since the last revocation.
     pub fn revoke(&mut self, revocation: Revocation) {
         let Revocation { issuer, holder, at, not_after, .. } = revocation;
+        if !self.contains(&issuer, &revocation.serial) {
+            *self.namespaces.entry(holder.namespace()).or_default() += 1;
+        }
         let entry = self.entries.entry((issuer, revocation.serial.clone())).or_insert(revocation);
         (entry.at, entry.not_after) = (entry.at.max(at), entry.not_after.max(not_after));
         self.holders.entry(holder).and_modify(|last| *last = at.max(*last)).or_insert(at);
@@ -99,10 +113,17 @@ impl Revocations {
         self.entries.len()
     }
 
-    /// Returns how many entries can be added. An entry stays until its certificate expires, because it may be the only
-    /// record of the revocation.
-    pub fn free_entries(&self, now: Timestamp) -> usize {
-        MAX_REVOKED.saturating_sub(self.entries.values().filter(|entry| now < entry.not_after).count())
+    /// Returns whether the list takes another entry for this holder. A namespace gets at most half of what the others
+    /// leave, so that it cannot block their revocations. An entry stays until its certificate expires, because it may
+    /// be the only record of the revocation.
+    pub fn has_room_for(&self, holder: HolderId) -> bool {
+        let used = self.namespaces.get(&holder.namespace()).copied().unwrap_or_default();
+        used < MAX_REVOKED.saturating_sub(self.entries.len())
+    }
+
+    /// Returns whether [`Self::remove_expired`] would make room.
+    pub fn has_expired_entries(&self, now: Timestamp) -> bool {
+        self.entries.values().any(|entry| entry.not_after <= now)
     }
 
     /// Removes the certificates that have expired.
@@ -136,10 +157,33 @@ impl Revocations {
         serde_json::json!(stored).to_string()
     }
 
-    /// Signs the list as a CRL in PEM, which every TLS library can read (RFC 5280 §5). The CRL also contains
-    /// certificates of previous CAs. This is safe, because serial numbers have 126 random bits and do not repeat.
-    pub fn sign(&self, ca: &CertificateAuthority, number: u64, now: Timestamp) -> Result<String, AuthorityError> {
+    /// Signs one CRL in PEM for each CA, because a TLS library checks a certificate only against the list of its issuer
+    /// (RFC 5280 §5). The list of the `active` CA also contains the entries of issuers whose keys are unknown. This is
+    /// safe, because serial numbers have 126 random bits and do not repeat.
+    pub fn sign(
+        &self,
+        active: &CertificateAuthority,
+        retired: &[CertificateAuthority],
+        number: u64,
+        now: Timestamp,
+    ) -> Result<String, AuthorityError> {
+        let is_retired = |key: KeyId| retired.iter().any(|ca| ca.fields().key == key);
+        let mut lists = self.sign_entries(active, |issuer| !is_retired(issuer), number, now)?;
+        for ca in retired.iter().filter(|ca| ca.fields().is_valid_at(now)) {
+            lists += &self.sign_entries(ca, |issuer| issuer == ca.fields().key, number, now)?;
+        }
+        Ok(lists)
+    }
+
+    fn sign_entries(
+        &self,
+        ca: &CertificateAuthority,
+        includes: impl Fn(KeyId) -> bool,
+        number: u64,
+        now: Timestamp,
+    ) -> Result<String, AuthorityError> {
         ca.check_dates(now)?;
+        let entries = self.entries.values().filter(|entry| includes(entry.issuer));
         let revoked = |revocation: &Revocation| {
             Ok(RevokedCertParams {
                 serial_number: SerialNumber::from_slice(revocation.serial.as_bytes()),
@@ -153,7 +197,7 @@ impl Revocations {
             next_update: to_offset_date_time(saturating_add(now, VALIDITY))?,
             crl_number: SerialNumber::from(number),
             issuing_distribution_point: None,
-            revoked_certs: self.entries.values().map(revoked).collect::<Result<_, rcgen::Error>>()?,
+            revoked_certs: entries.map(revoked).collect::<Result<_, rcgen::Error>>()?,
             key_identifier_method: ca.key_identifier(),
         };
         Ok(list.signed_by(ca.issuer())?.pem()?)
@@ -196,11 +240,11 @@ mod tests {
             String::new(),
             "[]".into(),
             r#"{"5e":[]}"#.into(),
-            format!(r#"{{"{digits}":[["~",1,1,"AAAAAAAAAAAAAAAA"]]}}"#),
-            format!(r#"{{"{digits}":[["AAAA",1,1,"AAAAAAAAAAAAAAAA"]]}}"#),
+            format!(r#"{{"{digits}":[["~",1,1,"AAAAAAAAAAAAAAAAAAAA"]]}}"#),
+            format!(r#"{{"{digits}":[["AAAA",1,1,"AAAAAAAAAAAAAAAAAAAA"]]}}"#),
             format!(r#"{{"{digits}":[["abcd",1,1]]}}"#),
             format!(r#"{{"{digits}":[["abcd",1,1,"AAAA"]]}}"#),
-            format!(r#"{{"{digits}":[["abcd",9223372036854775807,1,"AAAAAAAAAAAAAAAA"]]}}"#),
+            format!(r#"{{"{digits}":[["abcd",9223372036854775807,1,"AAAAAAAAAAAAAAAAAAAA"]]}}"#),
         ] {
             assert_eq!(Revocations::parse(&text), None, "{text}");
         }
@@ -227,11 +271,9 @@ mod tests {
 
     #[test]
     fn full_revocation_list_fits_into_one_config_map() {
-        let mut list = list(&vec![604_800; MAX_REVOKED - 1]);
-        assert_eq!(list.free_entries(at(0)), 1);
-        list.revoke(revocation(7, 0, 604_800));
-        assert_eq!(list.free_entries(at(0)), 0);
-        let size = list.to_text().len() + list.sign(&authority(), 1, at(0)).unwrap().len();
+        let list = list(&vec![604_800; MAX_REVOKED]);
+        let retired: Vec<_> = (0..crate::certificates::pem::MAX_CERTIFICATES).map(|_| authority()).collect();
+        let size = list.to_text().len() + list.sign(&authority(), &retired, 1, at(0)).unwrap().len();
         assert!(size < 1_040_000, "{size} bytes");
     }
 
@@ -239,7 +281,7 @@ mod tests {
     fn signed_crl_is_valid_for_other_x509_parsers() {
         let list = list(&[10, 20]);
         for (case, authority) in [("own CA", authority()), ("intermediate", intermediate(at(0)).0)] {
-            let pem = list.sign(&authority, 1_764_500_000, at(0)).unwrap();
+            let pem = list.sign(&authority, &[], 1_764_500_000, at(0)).unwrap();
             let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
             assert_eq!(block.label, "X509 CRL", "{case}");
             let (_, read) = CertificateRevocationList::from_der(&block.contents).unwrap();
@@ -257,7 +299,7 @@ mod tests {
 
     #[test]
     fn crl_repeats_the_key_identifier_of_a_provided_ca() {
-        let pem = list(&[10]).sign(&intermediate(at(0)).0, 1, at(0)).unwrap();
+        let pem = list(&[10]).sign(&intermediate(at(0)).0, &[], 1, at(0)).unwrap();
         let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
         let (_, read) = CertificateRevocationList::from_der(&block.contents).unwrap();
         let identifier = read.extensions().iter().find_map(|extension| match extension.parsed_extension() {
@@ -265,5 +307,13 @@ mod tests {
             _ => None,
         });
         assert_eq!(identifier.unwrap().0, [7; 20]);
+    }
+
+    #[test]
+    fn one_namespace_leaves_half_of_the_list_to_the_others() {
+        let holder = |namespace| HolderId::of(namespace, &uid(1));
+        assert!(list(&vec![60; MAX_REVOKED / 2 - 1]).has_room_for(holder("telemetry")));
+        let full = list(&vec![60; MAX_REVOKED / 2]);
+        assert!(!full.has_room_for(holder("telemetry")) && full.has_room_for(holder("bank")));
     }
 }

@@ -14,7 +14,7 @@ use super::{
     ca::BACKDATED,
     client_ca_owners::{ClientCaOwners, OWNERS_NAME},
     client_verifier::{ClientCertificateError, ClientVerifier, VerifiedClientCertificate},
-    config_maps::{CA_NAME, PublishedRevocations, REVOCATIONS_NAME, TrustConfigMapError, TrustedAuthorities},
+    config_maps::{PublishedRevocations, REVOCATIONS_NAME, TrustConfigMapError, TrustedAuthorities},
     key::KeyId,
     pem::write_certificates,
     revocation_list::HolderId,
@@ -22,7 +22,7 @@ use super::{
     x509::saturating_add,
 };
 use crate::{
-    api::identity::Identity,
+    api::{identity::Identity, secrets::CA_NAME},
     kubernetes::{ObjectKey, WatchClient},
 };
 
@@ -211,7 +211,7 @@ mod tests {
         let holder = HolderId::of("telemetry", &uid(number));
         let (issuer, serial) = (authority.fields().key, serial.clone());
         revocations.revoke(Revocation { issuer, serial, holder, at: at(100), not_after: at(604_800) });
-        let list = revocations.sign(authority, 1, at(0)).unwrap();
+        let list = revocations.sign(authority, &[], 1, at(0)).unwrap();
         let signed_by = authority.fields().key;
         PublishedRevocations { number: 1, signed_at: at(0), signed_by, revocations, list }.to_config_map("opamp-system")
     }

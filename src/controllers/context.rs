@@ -86,7 +86,9 @@ impl LeaderContext {
         Self {
             fleets: ReconciledObjects::watch(watches, &replica).await,
             named_inputs,
-            sources: Arc::new(Sources::watch(watches, replica.client.clone(), replica.requests.clone()).await),
+            sources: Arc::new(
+                Sources::watch(watches, replica.client.clone(), replica.requests.clone(), replica.policy.clone()).await,
+            ),
             members: ArcSwap::from_pointee(group_by_fleet(replica.agents.all())),
             comparisons: Mutex::default(),
             leading_since: Timestamp::now(),

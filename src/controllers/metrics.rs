@@ -33,8 +33,12 @@ impl ControllerMetrics {
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         registry.register("plans", "Status updates by the leader, by kind and outcome", metrics.plans.clone());
-        registry.register_collector(Box::new(metrics.fleets.clone()));
         metrics
+    }
+
+    /// Registers the metrics that name fleets.
+    pub fn register_fleets(&self, registry: &mut Registry) {
+        registry.register_collector(Box::new(self.fleets.clone()));
     }
 }
 

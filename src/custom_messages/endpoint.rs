@@ -98,7 +98,7 @@ impl MessageEndpoint {
         if let Some(replica) = self.other_replica(namespace, uid).filter(|_| !head.headers.contains_key(FORWARDED)) {
             return self.replicas.forward(&replica, &head, data).await.map_err(SubmissionError::Replica);
         }
-        self.agents.send(namespace, uid, CustomMessage { capability: capability.clone(), r#type, data })?;
+        self.agents.send(&user, namespace, uid, CustomMessage { capability: capability.clone(), r#type, data })?;
         tracing::info!(user, namespace, %uid, capability, "accepted a custom message");
         Ok(self.respond((StatusCode::ACCEPTED, "Accepted"), "the message is queued for the agent"))
     }

@@ -7,7 +7,7 @@
 //! | `endpoint` | to agents: the requests of clients in the cluster |
 //! | `replicas` | forwards such a request to the replica of the agent |
 //! | `cloud_event` | a message as an HTTP request or response |
-//! | `quota` | limits memory and requests for each namespace |
+//! | `quota` | limits the memory of waiting messages |
 //!
 //! This module does not know sessions. The caller connects it to the bridge.
 

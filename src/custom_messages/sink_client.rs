@@ -18,7 +18,9 @@ use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 
 use super::sink_hosts::{HostPattern, resolve};
 use crate::{
-    api::{connection_settings::CaSource, custom_capability::SinkSpec, remote_config::KeyReference},
+    api::{
+        connection_settings::CaSource, custom_capability::SinkSpec, remote_config::KeyReference, secrets::check_secret,
+    },
     kubernetes::describe,
 };
 
@@ -148,26 +150,34 @@ impl SinkReferences<'_> {
 
     async fn secret(&self, reference: &KeyReference) -> Result<Vec<u8>, SinkError> {
         let api: Api<Secret> = Api::namespaced(self.client.clone(), self.namespace);
-        let value = |secret: Secret| Some(secret.data?.remove(&reference.key)?.0);
-        read("Secret", reference, async { Ok(api.get_opt(&reference.name).await?.and_then(value)) }).await
+        let secret = read("Secret", reference, api.get_opt(&reference.name)).await?;
+        if let Err(error) = check_secret(&reference.name, secret.type_.as_deref()) {
+            return Err(SinkError::Invalid(format!("Secret {} {error}", reference.name)));
+        }
+        let value = secret.data.and_then(|mut data| data.remove(&reference.key));
+        value.map(|value| value.0).ok_or_else(|| missing("Secret", reference))
     }
 
     async fn config_map(&self, reference: &KeyReference) -> Result<Vec<u8>, SinkError> {
         let api: Api<ConfigMap> = Api::namespaced(self.client.clone(), self.namespace);
-        let value = |map: ConfigMap| Some(map.data?.remove(&reference.key)?.into_bytes());
-        read("ConfigMap", reference, async { Ok(api.get_opt(&reference.name).await?.and_then(value)) }).await
+        let config_map = read("ConfigMap", reference, api.get_opt(&reference.name)).await?;
+        let value = config_map.data.and_then(|mut data| data.remove(&reference.key));
+        value.map(String::into_bytes).ok_or_else(|| missing("ConfigMap", reference))
     }
 }
 
-async fn read(
+fn missing(kind: &str, KeyReference { name, key }: &KeyReference) -> SinkError {
+    SinkError::Invalid(format!("there is no {kind} {name} with the key {key}"))
+}
+
+async fn read<K>(
     kind: &str,
-    KeyReference { name, key }: &KeyReference,
-    request: impl Future<Output = kube::Result<Option<Vec<u8>>>>,
-) -> Result<Vec<u8>, SinkError> {
+    reference: &KeyReference,
+    request: impl Future<Output = kube::Result<Option<K>>>,
+) -> Result<K, SinkError> {
+    let name = &reference.name;
     match tokio::time::timeout(READ_TIMEOUT, request).await {
-        Ok(Ok(value)) => {
-            value.ok_or_else(|| SinkError::Invalid(format!("there is no {kind} {name} with the key {key}")))
-        }
+        Ok(Ok(object)) => object.ok_or_else(|| missing(kind, reference)),
         Ok(Err(error)) => Err(SinkError::Unavailable(format!("cannot read {kind} {name}: {}", describe(&error)))),
         Err(_) => Err(SinkError::Unavailable(format!("cannot read {kind} {name} in time"))),
     }

@@ -6,10 +6,15 @@ use http::HeaderMap;
 use kube::{Client, runtime::reflector::ObjectRef};
 use opamp::{
     InstanceUid,
+    memory::MemoryBudget,
     messages::CustomMessage,
+    shares::ShareKey,
     time::{Now, retry_delay},
 };
-use opamp_server::now;
+use opamp_server::{
+    now,
+    work::{Concurrency, FairQueue},
+};
 use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
@@ -22,7 +27,7 @@ use tokio::{
 
 use super::{
     cloud_event,
-    quota::{LocalAgents, MemoryQuota, RequestQuota},
+    quota::{LocalAgents, reserve},
     sink_client::{SinkClient, SinkError},
     sink_hosts::HostPattern,
 };
@@ -39,6 +44,9 @@ const QUEUES: usize = 8;
 const QUEUE_LIMIT: usize = 1_500;
 /// After this time, a message gets no further attempt. It limits the backlog after an outage of the sink.
 const MAX_AGE: Duration = Duration::from_secs(60);
+/// The concurrent requests to sinks. The client is a fleet.
+const REQUESTS: Concurrency = Concurrency { client: 2 * QUEUES, namespace: 8 * QUEUES, total: 32 * QUEUES };
+
 const MAX_RETRIES: u32 = 5;
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,6 +73,7 @@ pub struct SinkDependencies {
     pub fleets: Arc<FleetCache>,
     pub hosts: Vec<HostPattern>,
     pub agents: Arc<LocalAgents>,
+    pub memory: MemoryBudget,
 }
 
 /// The UID of a fleet, and a capability.
@@ -74,8 +83,7 @@ type SinkKey = (String, String);
 pub struct Sinks {
     parts: SinkDependencies,
     queues: Mutex<HashMap<SinkKey, SinkQueues>>,
-    memory: MemoryQuota,
-    requests: RequestQuota,
+    requests: FairQueue,
     warnings: LogLimiter<SinkKey, ()>,
     outcomes: Family<[(&'static str, &'static str); 1], Counter>,
 }
@@ -100,8 +108,7 @@ impl Sinks {
         Arc::new(Self {
             parts,
             queues: Mutex::default(),
-            memory: MemoryQuota::default(),
-            requests: RequestQuota::default(),
+            requests: FairQueue::new(REQUESTS),
             warnings: LogLimiter::new(WARNING_INTERVAL, MAX_KINDS),
             outcomes,
         })
@@ -116,7 +123,7 @@ impl Sinks {
         let capability = message.capability.clone();
         let queue = self.queue((fleet.uid.clone(), capability.clone()), spec, uid);
         let queued = |message| QueuedMessage { fleet: Arc::clone(fleet), uid, message, received: now() };
-        if self.memory.reserve(&fleet.namespace, message).is_none_or(|it| queue.try_send(queued(it)).is_err()) {
+        if reserve(&self.parts.memory, share_key(fleet), message).is_none_or(|it| queue.try_send(queued(it)).is_err()) {
             self.count(SinkOutcome::QueueFull);
             self.warn(fleet, &capability, "too many messages wait for delivery");
         }
@@ -160,6 +167,10 @@ impl Sinks {
         let publisher = self.parts.publisher.clone();
         tokio::spawn(async move { publisher.publish(&about.into(), vec![event]).await });
     }
+}
+
+fn share_key(fleet: &FleetEntry) -> ShareKey {
+    ShareKey::of(&format!("sinks of {}", fleet.uid), Some(&fleet.namespace))
 }
 
 fn sink_of<'a>(fleet: &'a FleetEntry, capability: &str) -> Option<&'a SinkSpec> {
@@ -208,7 +219,7 @@ impl Sink {
 
     async fn attempt(&self, queued: &QueuedMessage, attributes: HeaderMap) -> Result<(), SinkError> {
         let QueuedMessage { fleet, uid, message, .. } = queued;
-        let _permit = self.all.requests.of(&fleet.namespace).acquire_owned().await;
+        let _turn = self.all.requests.turn(share_key(fleet)).await;
         let client = self.client(&fleet.namespace).await?;
         let response = timeout(REQUEST_TIMEOUT, client.post(attributes, message.data.clone())).await;
         let response = response.map_err(|_| SinkError::Unavailable("the sink did not answer in time".into()))??;
@@ -220,7 +231,8 @@ impl Sink {
             let reply = cloud_event::attribute(&head.headers, cloud_event::TYPE).zip(data);
             let reply =
                 reply.map(|(r#type, data)| CustomMessage { capability: message.capability.clone(), r#type, data });
-            if reply.is_none_or(|reply| self.all.parts.agents.send(&fleet.namespace, *uid, reply).is_err()) {
+            if reply.is_none_or(|reply| self.all.parts.agents.send(&fleet.uid, &fleet.namespace, *uid, reply).is_err())
+            {
                 self.all.count(SinkOutcome::ReplyDropped);
             }
         }

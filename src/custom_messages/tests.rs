@@ -9,7 +9,7 @@ use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use kube::{Api, Client};
-use opamp::{InstanceUid, messages::CustomMessage};
+use opamp::{InstanceUid, memory::MemoryBudget, messages::CustomMessage};
 use opamp_server::{ListenerTls, ServerCertificate, now};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
@@ -115,10 +115,14 @@ impl EchoServer {
             client,
             fleets: FleetCache::fixed(vec![Arc::clone(&fleet)], Policy::default()),
             hosts: vec!["127.0.0.1".parse().unwrap(), "localhost".parse().unwrap()],
-            agents: LocalAgents::new(Box::new(move |_, _, reply| {
-                sender.try_send(reply).unwrap();
-                Ok(())
-            })),
+            agents: LocalAgents::new(
+                Box::new(move |_, _, reply| {
+                    sender.try_send(reply).unwrap();
+                    Ok(())
+                }),
+                MemoryBudget::unlimited(),
+            ),
+            memory: MemoryBudget::unlimited(),
         };
         let (sinks, uid) = (Sinks::new(parts, &mut Registry::default()), InstanceUid::from_wire(&[0x11; 16]).unwrap());
         messages.iter().for_each(|message| sinks.publish(Some(&fleet), uid, message.clone()));

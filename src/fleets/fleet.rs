@@ -14,7 +14,7 @@ use crate::{
     api::{
         agent_fleet::{AgentFleet, AgentFleetStatus, EffectiveConfigDetail},
         custom_capability::CustomCapability,
-        enrollment::{Enrollment, EnrollmentMethod},
+        enrollment::{Enrollment, EnrollmentMethod, IssuerReference},
         identity::{Audience, Identity},
         selector::AttributeSelector,
     },
@@ -32,6 +32,30 @@ pub struct Policy {
     pub anonymous: AnonymousNamespaces,
     /// Whether agents may be offered content from Secrets over the operator's listener.
     pub secrets: SecretContent,
+    /// The operator's own namespace, unless an admin lets it serve fleets there. It contains the key of the CA.
+    pub unserved_namespace: Option<String>,
+    /// The issuers that fleets may name besides the Issuers of their namespace, as [`IssuerReference::qualified_name`].
+    pub issuers: BTreeSet<String>,
+}
+
+impl Policy {
+    /// Returns whether the operator serves fleets, and follows references, in this namespace.
+    #[must_use]
+    pub fn serves(&self, namespace: &str) -> bool {
+        self.unserved_namespace.as_deref() != Some(namespace)
+    }
+
+    /// Returns why a fleet must not use this issuer. Only a cert-manager `Issuer` is known to belong to the fleet's namespace.
+    #[must_use]
+    pub fn issuer_fault(&self, issuer: &IssuerReference) -> Option<String> {
+        let name = issuer.qualified_name();
+        if issuer.is_namespaced() || self.issuers.contains(&name) {
+            return None;
+        }
+        Some(format!(
+            "the operator does not allow the issuer {name}; use an Issuer of this namespace, or add it to --allowed-issuers"
+        ))
+    }
 }
 
 /// The namespaces in which fleets may allow the enrollment method `Anonymous`.
@@ -257,13 +281,17 @@ impl FleetEntry {
             | Identity::Certificate { namespace, fleet, .. }
             | Identity::ClientCa { namespace, fleet, .. } => is_this_fleet(namespace, fleet),
             Identity::ServiceAccount { namespace, name } => {
+                let listed = &self.enrollment.service_accounts;
+                let is_listed = listed.iter().any(|it| it.namespace == *namespace && it.name == *name);
                 let is_from_here =
                     *namespace == self.namespace && client.has_audience(|audience| *audience == Audience::OwnNamespace);
-                let is_listed =
-                    self.enrollment.service_accounts.iter().any(|it| it.namespace == *namespace && it.name == *name);
                 let is_for_here =
                     |audience: &Audience| matches!(audience, Audience::Namespace(here) if *here == self.namespace);
-                is_from_here || is_listed && client.has_audience(is_for_here)
+                if listed.is_empty() {
+                    is_from_here
+                } else {
+                    is_listed && (is_from_here || client.has_audience(is_for_here))
+                }
             }
         }
     }
@@ -377,7 +405,8 @@ mod tests {
             (&format!("certificate:other/edge/{uid}"), None, false),
             (&format!("ca:telemetry/edge/{key}"), None, true),
             (&format!("ca:other/edge/{key}"), None, false),
-            ("serviceaccount:telemetry/any", Some(&[Audience::OwnNamespace][..]), true),
+            ("serviceaccount:telemetry/any", Some(&[Audience::OwnNamespace][..]), false),
+            ("serviceaccount:telemetry/edge", Some(&[Audience::OwnNamespace]), true),
             ("serviceaccount:telemetry/any", Some(&[Audience::Namespace("telemetry".into())]), false),
             ("serviceaccount:shop/collector", Some(&[Audience::Namespace("telemetry".into())]), true),
             ("serviceaccount:shop/collector", Some(&[Audience::OwnNamespace]), false),
@@ -388,7 +417,7 @@ mod tests {
             ("anonymous", None, false),
         ] {
             let spec = json!({"selector": {}, "enrollment": {
-                "methods": all, "serviceAccounts": [{"namespace": "shop", "name": "collector"}],
+                "methods": all, "serviceAccounts": [{"namespace": "shop", "name": "collector"}, {"namespace": "telemetry", "name": "edge"}],
             }});
             let mut fleet = AgentFleet::new("edge", serde_json::from_value(spec).unwrap());
             (fleet.metadata.namespace, fleet.metadata.uid) = (Some("telemetry".into()), Some("uid".into()));
@@ -455,5 +484,20 @@ mod tests {
         assert_eq!(named(json!(null)).distinct().count(), 0);
         let broken = json!({"phase": "Completed", "epoch": 3, "threshold": "half"});
         assert_eq!(named(json!({"rollout": broken})).threshold, Threshold::Below(0));
+    }
+
+    #[test]
+    fn fleet_may_name_only_issuers_of_its_namespace_and_allowed_ones() {
+        let policy = Policy { issuers: ["ClusterIssuer/agents".to_owned()].into(), ..Policy::default() };
+        for (kind, group, name, expected) in [
+            ("Issuer", "cert-manager.io", "any", true),
+            ("ClusterIssuer", "cert-manager.io", "agents", true),
+            ("ClusterIssuer", "cert-manager.io", "servers", false),
+            ("ClusterIssuer", "example.com", "agents", false),
+            ("Issuer", "example.com", "any", false),
+        ] {
+            let issuer = IssuerReference { name: name.into(), kind: kind.into(), group: group.into() };
+            assert_eq!(policy.issuer_fault(&issuer).is_none(), expected, "{kind}.{group}/{name}");
+        }
     }
 }

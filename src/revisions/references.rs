@@ -4,6 +4,11 @@ use std::collections::BTreeMap;
 
 pub use super::connection_settings::{SourceKind, SourceReference};
 use super::credentials::Credential;
+use crate::api::secrets::ProtectedSecret;
+
+/// Why the operator does nothing for an object in its own namespace.
+pub const NOT_SERVED: &str = "the operator serves nothing in its own namespace, which contains the key of its CA; \
+    use another namespace, or set --serve-own-namespace";
 
 /// Why a reference cannot be resolved.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -12,8 +17,16 @@ pub enum UnresolvedReference {
     Object,
     /// The object has no such key.
     Key,
+    /// The Secret belongs to the operator, or contains the token of a ServiceAccount.
+    Protected,
     /// The object could not be read. Contains the API server's error message.
     Unreadable(String),
+}
+
+impl From<ProtectedSecret> for UnresolvedReference {
+    fn from(_: ProtectedSecret) -> Self {
+        Self::Protected
+    }
 }
 
 impl UnresolvedReference {
@@ -23,6 +36,7 @@ impl UnresolvedReference {
         match self {
             Self::Object => format!("{kind} {name} does not exist"),
             Self::Key => format!("{kind} {name} has no key {key}"),
+            Self::Protected => format!("{kind} {name} {ProtectedSecret}"),
             Self::Unreadable(why) => format!("{kind} {name} could not be read: {why}"),
         }
     }

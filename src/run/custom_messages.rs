@@ -44,13 +44,18 @@ pub(super) async fn start(
     registry: &mut Registry,
 ) -> anyhow::Result<Option<(String, String)>> {
     let bridge = Arc::clone(&serving.bridge);
-    let agents = LocalAgents::new(Box::new(move |namespace, uid, it| bridge.send_custom_message(namespace, uid, it)));
+    let memory = settings.memory.budget.clone();
+    let agents = LocalAgents::new(
+        Box::new(move |namespace, uid, it| bridge.send_custom_message(namespace, uid, it)),
+        memory.clone(),
+    );
     let (client, replica) = (&settings.client, &settings.holder.replica);
     let parts = SinkDependencies {
         client: client.clone(),
         publisher: Publisher::new(client.clone(), replica),
         fleets: Arc::clone(&serving.fleet_cache),
         hosts: settings.arguments.sink_hosts.clone(),
+        memory,
         agents: Arc::clone(&agents),
     };
     let sinks = Sinks::new(parts, registry);

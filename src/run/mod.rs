@@ -233,7 +233,8 @@ impl ServingParts {
         listener: Arc<ServerCertificate>,
     ) -> (Self, FleetWatcher) {
         let (client, scope) = (&settings.client, &settings.scope);
-        let (agents, trust, certificates) = (AgentCache::new(scope), TrustStore::new(), CertificateCache::new(scope));
+        let (agents, trust, certificates) =
+            (AgentCache::new(scope, &settings.namespace), TrustStore::new(), CertificateCache::new(scope));
         let writer_metrics = WriterMetrics::register(registry);
         let writer =
             StatusWriter::new(settings.holder.clone(), &settings.namespace, settings.writer_limits(), writer_metrics);
@@ -298,6 +299,10 @@ impl ServingParts {
 
     /// Returns what the controllers need. Registers their metrics.
     fn controllers(&self, settings: &OperatorSettings, metrics: &mut Registry) -> controllers::Context {
+        let controller_metrics = controllers::ControllerMetrics::register(metrics);
+        if settings.arguments.fleet_metrics {
+            controller_metrics.register_fleets(metrics);
+        }
         controllers::Context {
             client: settings.client.clone(),
             watch_client: settings.watches.clone(),
@@ -327,7 +332,7 @@ impl ServingParts {
                 crl_update_requested: watch::Sender::default(),
                 faults: watch::Sender::default(),
             },
-            metrics: controllers::ControllerMetrics::register(metrics),
+            metrics: controller_metrics,
         }
     }
 }

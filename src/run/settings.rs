@@ -10,17 +10,15 @@ use prometheus_client::{metrics::gauge::ConstGauge, registry::Registry};
 use super::memory::{ReplicaMemory, container_limit};
 use crate::{
     agent_status::{object_limit::ObjectLimits, writer::WriterLimits},
+    api::secrets::SERVER_SECRET_NAME,
     bridge,
     certificates::server_names::server_names,
-    command_line::{RunArguments, anonymous_namespaces, replica_name},
+    command_line::{RunArguments, replica_name},
     controllers::namespace_check::forbidden_namespaces,
     fleets::Policy,
     kubernetes::{ObjectKey, RateLimits, Scope, WatchClient, client_without_retry, leases::HolderIdentity},
     revisions::revision::SecretContent,
 };
-
-/// The Secret with the certificate that the operator issues for itself, in the operator's own namespace.
-const ISSUED_TLS_SECRET: &str = "opamp-server-tls";
 
 /// The validated settings of the operator, and its connection to the API server.
 pub struct OperatorSettings {
@@ -101,8 +99,12 @@ impl OperatorSettings {
         } else {
             SecretContent::Withheld
         };
-        let anonymous = anonymous_namespaces(&self.arguments.anonymous_namespaces, &self.namespace);
-        Policy { anonymous: anonymous.into_iter().collect(), secrets }
+        Policy {
+            anonymous: self.arguments.anonymous_namespaces.iter().cloned().collect(),
+            secrets,
+            unserved_namespace: (!self.arguments.serve_own_namespace).then(|| self.namespace.clone()),
+            issuers: self.arguments.allowed_issuers.iter().cloned().collect(),
+        }
     }
 
     /// Returns the Secret with the certificate of the listener, or `None` if agents are served in plain text.
@@ -111,7 +113,7 @@ impl OperatorSettings {
             return None;
         }
         let given = self.arguments.tls_secret.clone();
-        Some(given.unwrap_or_else(|| ObjectKey::new(&*self.namespace, ISSUED_TLS_SECRET)))
+        Some(given.unwrap_or_else(|| ObjectKey::new(&*self.namespace, SERVER_SECRET_NAME)))
     }
 
     /// Returns the names for the server's certificate. Returns `None` if a user provides the certificate, or if the

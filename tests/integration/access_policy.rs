@@ -130,9 +130,12 @@ async fn only_users_with_the_approve_verb_can_change_agent_access() {
             cluster.delete(who, first + 1).unwrap_or_else(|error| panic!("{}: {error}", case("delete")));
         }
         cluster.create(OPERATOR, 30, None, &[]).expect("as before");
-        let approval = r#"{"status": {"approvedAs": "another"}}"#;
-        assert_refused("move an approval", cluster.patch_status(EDITOR, 30, approval));
-        cluster.patch_status(OPERATOR, 30, approval).expect("the operator moves approvals");
+        let label = r#"{"metadata": {"labels": {"opamp.dev/predecessor": "another"}}}"#;
+        assert_refused("link an agent to a revoked one", cluster.patch(EDITOR, 30, label));
+        cluster.patch(OPERATOR, 30, label).expect("the operator records predecessors");
+        let removal = r#"{"metadata": {"labels": {"opamp.dev/predecessor": null}}}"#;
+        assert_refused("escape a revocation", cluster.patch(EDITOR, 30, removal));
+        cluster.patch(APPROVER, 30, removal).expect("an approver may remove the label");
         cluster.patch_status(EDITOR, 30, r#"{"status": {"fleet": "edge"}}"#).expect("another field");
     }
 }

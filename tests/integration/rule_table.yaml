@@ -168,6 +168,9 @@
   - case: certificates that count for too short
     change: {spec: {enrollment: {certificates: {duration: 59s, renewBefore: 10s}}}}
     rule: "duration: must be at least 1m, so that there is time to renew"
+  - case: certificates for more than 90 days
+    change: {spec: {enrollment: {certificates: {duration: 2160h1s}}}}
+    rule: "duration: must be at most 2160h (90 days); the operator renews certificates by itself"
   - case: certificates for a time that is none
     change: {spec: {enrollment: {certificates: {duration: 7d}}}}
     rule: "duration: must be hours, minutes and seconds such as 168h or 1h30m"
@@ -411,6 +414,12 @@
   - case: a restart spread over days
     change: {spec: {restart: {requestedAt: "2026-11-29T12:00:00Z", spreadOver: 2d}}}
     rule: "spreadOver: must be hours, minutes and seconds such as 10m or 1h30m"
+  - case: a restart at the end of time
+    change: {spec: {restart: {requestedAt: "9999-12-31T23:59:59Z"}}}
+    rule: "requestedAt: must be before the year 9999"
+  - case: a reoffer at the end of time
+    change: {spec: {reoffer: {requestedAt: "9999-12-31T23:59:59Z"}}}
+    rule: "requestedAt: must be before the year 9999"
   - case: a name that is no UUID
     change: {metadata: {name: my-agent}}
     rule: "metadata.name: the name of an Agent must be its instance_uid, a UUID in lower case; the operator creates Agents when they first report"

@@ -14,29 +14,34 @@ spec:
     - apiGroups: [opamp.dev]
       apiVersions: ["*"]
       operations: [CREATE, UPDATE, DELETE]
-      resources: [agents, agents/status]
+      resources: [agents]
   # Allows the deletion of a namespace that contains a denied agent.
   matchConditions:
   - name: not-namespace-deletion
     expression: "request.operation != 'DELETE' || request.userInfo.username != 'system:serviceaccount:kube-system:namespace-controller'"
-  # The operator moves an approval to a new instance UID with `status.approvedAs`.
-  - name: not-status-from-the-operator
-    expression: "request.?subResource.orValue('') != 'status' || request.userInfo.username != 'system:serviceaccount:{{ .Release.Namespace }}:{{ include "opamp-operator.serviceAccount" . }}'"
   variables:
   - name: now
     expression: "object == null ? '' : object.?spec.?access.orValue('')"
   - name: was
     expression: "oldObject == null ? '' : oldObject.?spec.?access.orValue('')"
+  - name: mayApprove
+    expression: authorizer.group('opamp.dev').resource('agents').namespace(request.namespace).name(request.name).check('approve').allowed()
   validations:
   # Includes DELETE, because the operator would create a deleted Agent again without `spec.access`.
   - expression: >-
-      (request.operation == 'DELETE' ? !(variables.was in ['Denied', 'Revoked']) : variables.now == variables.was &&
-      (oldObject == null || object.?status.?approvedAs.orValue('') == oldObject.?status.?approvedAs.orValue(''))) ||
-      authorizer.group('opamp.dev').resource('agents').namespace(request.namespace).name(request.name).check('approve').allowed()
+      (request.operation == 'DELETE' ? !(variables.was in ['Denied', 'Revoked']) : variables.now == variables.was) || variables.mayApprove
     reason: Forbidden
     messageExpression: >-
-      'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access or status.approvedAs, or delete an agent that is denied or revoked; '
+      'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access, or delete an agent that is denied or revoked; '
       + request.userInfo.username + ' is not one. See: kubectl auth can-i approve agents.opamp.dev -n ' + request.namespace
+  # The label passes a revocation on to this Agent.
+  - expression: >-
+      request.operation != 'UPDATE' ||
+      object.metadata.?labels[?'opamp.dev/predecessor'].orValue('') == oldObject.metadata.?labels[?'opamp.dev/predecessor'].orValue('') ||
+      request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:{{ include "opamp-operator.serviceAccount" . }}' ||
+      variables.mayApprove
+    reason: Forbidden
+    message: only holders of the verb approve on agents.opamp.dev may set, change or remove the label opamp.dev/predecessor
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -49,7 +49,10 @@ spec:
         {{- if .Values.ui.enabled }}
         - --ui-port=4322
         {{- end }}
-        {{- range $flag, $value := .Values.config }}
+        {{- if or .Values.prometheus.serviceMonitor.enabled .Values.prometheus.rules.enabled .Values.prometheus.dashboard.enabled (get .Values.config "fleet-metrics") }}
+        - --fleet-metrics
+        {{- end }}
+        {{- range $flag, $value := omit .Values.config "fleet-metrics" }}
         {{- if kindIs "bool" $value }}
         {{- if $value }}
         - --{{ $flag }}

@@ -10,6 +10,8 @@ use uuid::Uuid;
 pub struct InstanceUid([u8; 16]);
 
 impl InstanceUid {
+    /// The nil UUID, which sorts before all others.
+    pub const NIL: Self = Self([0; 16]);
     /// Reads the field `instance_uid`. Returns `None` unless it has exactly 16 bytes.
     #[must_use]
     pub fn from_wire(bytes: &[u8]) -> Option<Self> {

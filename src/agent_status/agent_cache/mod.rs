@@ -3,6 +3,8 @@
 //! One task updates the cache, and every other task only reads it. A reader never waits for the API server: it holds
 //! the lock only to look up or copy pointers.
 
+mod lineage;
+
 use std::{collections::HashMap, sync::Arc};
 
 use futures::StreamExt as _;
@@ -16,6 +18,7 @@ use opamp::{
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{broadcast, watch};
 
+use self::lineage::Lineage;
 use super::{
     agent_summary::{AgentSummary, Interner, ObservedAgent, instance_uid_from_name, summarise},
     deleted_revoked_agents::DeletedRevokedAgents,
@@ -38,6 +41,16 @@ pub struct AgentChange {
     pub before: Option<Arc<AgentSummary>>,
     /// The new summary. `None` if the object was deleted.
     pub after: Option<Arc<AgentSummary>>,
+}
+
+impl AgentChange {
+    /// Returns the previous summary if the object that may have recorded its revocation is gone: its own, or that of
+    /// its predecessor.
+    fn lost_revocation(&self) -> Option<&AgentSummary> {
+        let before = self.before.as_deref()?;
+        let Some(after) = &self.after else { return Some(before) };
+        (before.inherits_revocation() && after.access != before.access).then_some(before)
+    }
 }
 
 /// Numbers of Agent objects.
@@ -68,10 +81,10 @@ struct AgentCacheInner {
 impl AgentCache {
     /// Creates an empty cache. [`Self::run`] fills it with the Agents of this scope.
     #[must_use]
-    pub fn new(scope: &Scope) -> Self {
+    pub fn new(scope: &Scope, own_namespace: &str) -> Self {
         Self {
             shared: Arc::new(AgentCacheInner {
-                state: RwLock::new(CachedAgents::new(scope)),
+                state: RwLock::new(CachedAgents::new(scope, own_namespace)),
                 changes: broadcast::Sender::new(CHANGE_CHANNEL_CAPACITY),
                 generation: watch::Sender::new(0),
                 synced: watch::Sender::new(false),
@@ -97,8 +110,9 @@ impl AgentCache {
             let mut state = self.shared.state.write();
             let changes = state.apply(part, event);
             // Keep the lock, so that a reader sees either a revoked object or its deletion.
-            let deleted = changes.iter().filter(|it| it.after.is_none()).filter_map(|it| it.before.as_ref());
-            deleted.for_each(|agent| self.deleted_revoked_agents().record_deletion(agent, Timestamp::now()));
+            for agent in changes.iter().filter_map(AgentChange::lost_revocation) {
+                self.deleted_revoked_agents().record_deletion(agent, Timestamp::now());
+            }
             (changes, state.agents.is_complete())
         };
         self.shared.synced.send_if_modified(|was| std::mem::replace(was, synced) != synced);
@@ -173,6 +187,8 @@ impl AgentCache {
 /// The instance UID and the namespace. In this order, the objects of one agent are adjacent.
 type AgentCacheKey = (InstanceUid, Box<str>);
 
+type AgentObjects = ObjectCache<Arc<AgentSummary>, AgentCacheKey>;
+
 impl ObjectCacheKey for AgentCacheKey {
     fn of_object(object: &impl Resource) -> Option<Self> {
         Some((instance_uid_from_name(object.meta())?, object.meta().namespace.as_deref()?.into()))
@@ -185,7 +201,8 @@ impl ObjectCacheKey for AgentCacheKey {
 
 /// The state of the cache. It takes watch events and returns changes.
 struct CachedAgents {
-    agents: ObjectCache<Arc<AgentSummary>, AgentCacheKey>,
+    agents: AgentObjects,
+    lineage: Lineage,
     counts: HashMap<Arc<str>, AgentObjectCounts>,
     clients: HashMap<Arc<str>, AgentObjectCounts>,
     interner: Interner,
@@ -195,10 +212,11 @@ struct CachedAgents {
 }
 
 impl CachedAgents {
-    fn new(scope: &Scope) -> Self {
+    fn new(scope: &Scope, own_namespace: &str) -> Self {
         let agents = ObjectCache::new(scope.parts());
         Self {
             agents,
+            lineage: Lineage::new(own_namespace),
             counts: HashMap::new(),
             clients: HashMap::new(),
             interner: Interner::default(),
@@ -220,7 +238,8 @@ impl CachedAgents {
             after.iter().for_each(|agent| self.count(agent, 1));
             AgentChange { uid: change.key.0, before, after }
         });
-        changes.collect()
+        let changes = changes.collect();
+        self.lineage.apply(changes, &mut self.agents)
     }
 
     /// Adds an object to the counts of its namespace and of its client, or subtracts it.

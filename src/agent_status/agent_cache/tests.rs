@@ -10,7 +10,7 @@ const OTHER: &str = "01900000-0000-7000-8000-000000000002";
 impl AgentCache {
     /// Creates a cache of all namespaces that contains these Agents and has no watch.
     pub(crate) fn with_agents(agents: impl IntoIterator<Item = Value>) -> Self {
-        let cache = Self::new(&Scope::All);
+        let cache = Self::new(&Scope::All, "opamp-system");
         cache.relist(agents);
         cache
     }
@@ -35,7 +35,7 @@ fn uid(name: &str) -> InstanceUid {
 }
 
 fn in_all_namespaces() -> CachedAgents {
-    CachedAgents::new(&Scope::All)
+    CachedAgents::new(&Scope::All, "opamp-system")
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn objects_missing_from_a_listing_are_removed() {
 #[test]
 fn new_listing_removes_objects_only_in_its_own_namespace() {
     let scope = Scope::new(["telemetry".to_owned()], "opamp-system");
-    let mut agents = CachedAgents::new(&scope);
+    let mut agents = CachedAgents::new(&scope, "opamp-system");
     let [own, telemetry] = ["opamp-system", "telemetry"].map(|namespace| Some(namespace.to_owned()));
     agents.apply(&own, Event::Apply(observed(UID, "opamp-system", &json!({}))));
     agents.apply(&telemetry, Event::Apply(observed(UID, "telemetry", &json!({}))));
@@ -115,7 +115,7 @@ fn a_deleted_revoked_agent_is_remembered() {
 
 #[tokio::test]
 async fn subscribers_receive_agent_changes_and_the_end_of_the_initial_list() {
-    let cache = AgentCache::new(&Scope::All);
+    let cache = AgentCache::new(&Scope::All, "opamp-system");
     let mut changes = cache.changes();
     let generation = cache.generation();
     assert!(futures::FutureExt::now_or_never(cache.synced()).is_none());
@@ -165,4 +165,50 @@ fn agent_summary_stays_below_memory_limit() {
     let credentials = credentials + size_of_val(settings) + ALLOCATION;
     let total = size_of::<AgentSummary>() + ALLOCATION + ALLOCATION + heap + credentials + key_and_node;
     assert!(total < 1_300, "{total} bytes");
+}
+
+/// Returns an Agent whose name ends with this number.
+fn descendant(number: u32, namespace: &str, predecessor: u32, access: Option<&str>) -> Value {
+    let name = |number: u32| format!("01900000-0000-7000-8000-{number:012}");
+    let version = format!("{predecessor}{access:?}");
+    let labels = json!({"opamp.dev/predecessor": name(predecessor)});
+    json!({"metadata": {"name": name(number), "namespace": namespace, "resourceVersion": version, "labels": labels}, "spec": {"access": access}})
+}
+
+fn revoked_numbers(cache: &AgentCache) -> Vec<u8> {
+    let revoked = cache.all().into_iter().filter(|agent| agent.access == Some(crate::api::agent::Access::Revoked));
+    revoked.map(|agent| agent.uid.as_bytes()[15]).collect()
+}
+
+#[test]
+fn revocation_reaches_successors_in_any_order_but_not_in_other_namespaces() {
+    for (case, namespace, access, expected) in [
+        ("the same namespace", "shop", "Revoked", &[1, 2, 3][..]),
+        ("the operator's namespace", "opamp-system", "Revoked", &[1, 2, 3]),
+        ("another tenant", "bank", "Revoked", &[1]),
+        ("a denial", "shop", "Denied", &[]),
+    ] {
+        let mut agents = [
+            descendant(1, namespace, 0, Some(access)),
+            descendant(2, "shop", 1, Some("Approved")),
+            descendant(3, "shop", 2, None),
+        ];
+        assert_eq!(revoked_numbers(&AgentCache::with_agents(agents.clone())), expected, "{case}");
+        agents.reverse();
+        assert_eq!(revoked_numbers(&AgentCache::with_agents(agents)), expected, "{case}, reversed");
+    }
+}
+
+#[test]
+fn certificates_of_successors_stay_revoked_if_the_predecessor_is_deleted_at_once() {
+    let cache = AgentCache::with_agents([descendant(1, "shop", 0, Some("Revoked")), descendant(2, "shop", 1, None)]);
+    cache.relist([descendant(2, "shop", 1, None)]);
+    assert_eq!(revoked_numbers(&cache), [0; 0]);
+    assert!(cache.deleted_revoked_agents().deleted_at("shop", uid(OTHER)).is_some());
+}
+
+#[test]
+fn cycle_of_predecessors_does_not_stop_the_cache() {
+    let cache = AgentCache::with_agents([descendant(1, "shop", 2, Some("Revoked")), descendant(2, "shop", 1, None)]);
+    assert_eq!(revoked_numbers(&cache), [1, 2]);
 }

@@ -31,6 +31,7 @@ use super::{
     offers::{prerequisites, status_rules},
 };
 use crate::api::{
+    PREDECESSOR_LABEL,
     agent::{
         Access, Agent, AgentConnectionSettings, AgentStatus, AgentTransport, CertificateStatus, ConnectionStatus,
         FailedConfigStatus, REVOCATION_FINALIZER,
@@ -61,8 +62,12 @@ pub struct AgentSummary {
     pub created: Option<Timestamp>,
     /// Whether a finalizer delays the deletion of the object.
     pub is_terminating: bool,
-    /// The user's decision whether the agent is admitted, including an approval of its previous instance UID.
+    /// The decision that applies: `spec_access`, or `Revoked` if the predecessor is revoked.
     pub access: Option<Access>,
+    /// The value of `spec.access`.
+    pub spec_access: Option<Access>,
+    /// The agent in the label `opamp.dev/predecessor`.
+    pub predecessor: Option<InstanceUid>,
     /// The fleet that selects the agent now.
     pub fleet: Option<Arc<str>>,
     /// The fleet that selected the agent last, if none does now.
@@ -240,6 +245,18 @@ impl AgentSummary {
         lost.is_some_and(|lost| now.duration_since(lost.since) < period)
     }
 
+    /// Returns whether a user has denied or revoked the agent.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        matches!(self.access, Some(Access::Denied | Access::Revoked))
+    }
+
+    /// Returns whether the agent is revoked only because its predecessor is.
+    #[must_use]
+    pub fn inherits_revocation(&self) -> bool {
+        self.access != self.spec_access
+    }
+
     /// Returns whether no fleet has ever selected the agent.
     #[must_use]
     pub fn never_matched(&self) -> bool {
@@ -355,6 +372,8 @@ pub(super) fn summarise(
     let (uid, progress) = (instance_uid_from_name(&metadata)?, OfferProgress::of(&status));
     let (access, capabilities) = (spec.access(), CapabilitySet::from_names(&status.capabilities));
     let (connection, remote_config) = (status.connection.as_ref(), status.remote_config.clone().unwrap_or_default());
+    let predecessor =
+        metadata.labels.as_ref().and_then(|labels| InstanceUid::from_name(labels.get(PREDECESSOR_LABEL)?));
     let mut condition = |kind| summarise_condition(&status.conditions, kind, interner);
     Some(AgentSummary {
         uid,
@@ -379,6 +398,8 @@ pub(super) fn summarise(
         is_terminating: metadata.deletion_timestamp.is_some(),
         is_held_for_revocation: metadata.finalizers.iter().flatten().any(|finalizer| finalizer == REVOCATION_FINALIZER),
         access,
+        spec_access: access,
+        predecessor,
         fleet: status.fleet.map(|name| interner.intern(&name)),
         last_fleet: status.last_fleet.map(|name| interner.intern(&name)),
         identity: connection.map(|connection| interner.intern(&connection.identity)),

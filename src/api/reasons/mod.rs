@@ -136,6 +136,12 @@ readiness_reasons! {
         /// The fleet lists the method Anonymous, but the operator does not
         /// permit it in this namespace. The fleet's other methods still work.
         AnonymousNotAllowed is Stalled => "Remove Anonymous from `spec.enrollment.methods`, or add the namespace to the operator's `--anonymous-namespaces`.",
+        /// The fleet is in the operator's own namespace, which contains the key
+        /// of its CA. No agent can join the fleet.
+        NamespaceNotServed is Stalled => "Move the fleet to another namespace, or start the operator with `--serve-own-namespace`.",
+        /// `spec.enrollment.certificates.issuerRef` names an issuer that may
+        /// serve other namespaces, too. The operator requests nothing from it.
+        IssuerNotAllowed is Stalled => "Use an Issuer of the fleet's namespace, or add the issuer to the operator's `--allowed-issuers`.",
         /// The revisions of the namespace need more than its share of the
         /// operator's memory. Members keep their configuration.
         OverBudget is Reconciling => "Delete fleets or shorten their files, or raise the memory limit of the operator.",

@@ -301,7 +301,7 @@ async fn log_contains_no_credentials() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failure_limit_applies_per_address_and_exempts_valid_certificates() {
+async fn failure_limit_applies_per_address_and_exempts_valid_credentials() {
     let (bench, own, _) = two_tenants().await;
     let guesses = async |number: u32| bench.authenticate(&bearer(&format!("guess-number-{number:08}"))).await;
     for number in 0..10 {
@@ -310,8 +310,8 @@ async fn failure_limit_applies_per_address_and_exempts_valid_certificates() {
     for number in 10..100 {
         assert_eq!(guesses(number).await, "429", "guess {number}");
     }
-    assert_eq!(bench.authenticate(&bearer(TOKEN)).await, "429", "the credential is not checked");
-    assert_eq!(bench.authenticate(&basic("gate:open sesame")).await, "429");
+    assert_eq!(bench.authenticate(&bearer(TOKEN)).await, "token:telemetry/edge");
+    assert_eq!(bench.authenticate(&basic("gate:open sesame")).await, "basic:telemetry/edge/gate");
     assert_eq!(
         bench.authenticate(&client().with(&[own.agent(|_| {})])).await,
         format!("certificate:telemetry/edge/{UID}")
@@ -437,4 +437,16 @@ async fn only_certificates_of_client_cas_may_omit_the_extended_key_usage() {
     let without_usage = |ca: &Ca| client().with(&[ca.agent(|it| it.extended_key_usages.clear())]);
     assert!(bench.authenticate(&without_usage(&corporate)).await.starts_with("ca:telemetry/edge/"));
     assert_eq!(bench.authenticate(&without_usage(&own)).await, "401");
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_password_cannot_be_guessed_faster_than_once_per_second() {
+    let (bench, _, _) = two_tenants().await;
+    for number in 0..10 {
+        assert_eq!(bench.authenticate(&basic(&format!("gate:guess {number}"))).await, "401");
+    }
+    assert_eq!(bench.authenticate(&basic("gate:another guess")).await, "429");
+    assert_eq!(bench.authenticate(&basic("gate:open sesame")).await, "429", "the answer does not confirm a guess");
+    tokio::time::advance(std::time::Duration::from_secs(1)).await;
+    assert_eq!(bench.authenticate(&basic("gate:open sesame")).await, "basic:telemetry/edge/gate");
 }

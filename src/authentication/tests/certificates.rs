@@ -93,7 +93,7 @@ impl Ca {
         let holder = HolderId::of("telemetry", &InstanceUid::generate());
         let (issuer, serial) = (key, CertificateFields::read(certificate).unwrap().serial);
         revocations.revoke(Revocation { issuer, serial, holder, at: now, not_after: now + Duration::from_secs(3_600) });
-        let list = revocations.sign(&authority, 1, now).unwrap();
+        let list = revocations.sign(&authority, &[], 1, now).unwrap();
         PublishedRevocations { number: 1, signed_at: now, signed_by: key, revocations, list }
             .to_config_map("opamp-system")
     }

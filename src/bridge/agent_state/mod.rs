@@ -75,6 +75,8 @@ pub struct AgentState {
     /// Other clients with this instance UID, one for each channel. One of them may turn out to be the agent.
     pub candidates: ThinVec<AgentClient>,
     pub previous_uid: Option<Box<PreviousUid>>,
+    /// The agent whose revocation also applies to this one.
+    pub predecessor: Option<InstanceUid>,
     /// The agent's object in the cache. While there are two objects, the one that will be kept.
     pub object: Option<Arc<AgentSummary>>,
     /// When the next command in that object is due.
@@ -148,6 +150,7 @@ impl AgentState {
             is_access_checked: false,
             candidates: ThinVec::new(),
             previous_uid: None,
+            predecessor: object.as_ref().and_then(|object| object.predecessor),
             object,
             next_command_at: None,
             approval: ApprovalWait::No,

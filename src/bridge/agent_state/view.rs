@@ -40,6 +40,7 @@ impl AgentState {
         let reoffer = self.requests().and_then(|requests| requests.reoffer_requested.max(requests.reoffer_granted));
         Some(AgentView {
             uid: self.session.uid(),
+            predecessor: self.predecessor,
             namespace: namespace.unwrap_or(own_namespace).into(),
             claim_number: self.status.claim_number,
             record: self.session.record().clone(),

@@ -108,7 +108,8 @@ impl Replica {
 
     fn start(server: ApiServer, owner: (&str, &str), fleets: Vec<FleetEntry>, max_sessions: usize) -> Self {
         let owner = HolderIdentity::new(owner.0, owner.1);
-        let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered };
+        let policy =
+            Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered, ..Policy::default() };
         let fleet_cache = FleetCache::fixed(fleets.into_iter().map(Arc::new).collect(), policy);
         let index = AgentCache::with_agents(server.list());
         let writer = StatusWriter::new(owner.clone(), OWN, WriterLimits::default(), WriterMetrics::default());

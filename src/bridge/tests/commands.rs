@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use opamp::{
-    InstanceUid,
-    messages::ComponentHealth,
-};
+use opamp::{InstanceUid, messages::ComponentHealth};
 use opamp_server::now;
 use serde_json::{Value, json};
 

@@ -51,7 +51,8 @@ struct Bench {
 
 impl Bench {
     fn start(detail: &str) -> Self {
-        let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered };
+        let policy =
+            Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered, ..Policy::default() };
         let fleet_cache = FleetCache::fixed(vec![fleet(detail)], policy);
         let owner = HolderIdentity::new("replica-0", "1111111111");
         let writer =

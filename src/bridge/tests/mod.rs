@@ -13,6 +13,7 @@ mod convergence;
 mod credentials;
 mod current_clients;
 mod custom_messages;
+mod denials;
 mod destinations;
 mod duplicates;
 mod effective_config;

@@ -53,6 +53,7 @@ impl AgentUpdate<'_> {
         }
         self.state.denial = None;
         self.restore_previous_uid(&client.principal.identity);
+        self.record_predecessor(&client.principal.identity);
         self.replace_older_connection(client);
         Ok(())
     }
@@ -79,6 +80,9 @@ impl AgentUpdate<'_> {
         if inputs.invalid_principals.contains(principal) {
             return Err(AuthorizationError::NoAccess(DisconnectReason::CredentialInvalid));
         }
+        if self.is_certificate_denied(principal) {
+            return Err(AuthorizationError::NoAccess(DisconnectReason::CertificateDenied));
+        }
         let mut principals = [principal].into_iter().chain(current);
         let is_certificate_valid = match principals.find(|it| it.identity.issued_to() == Some(self.uid)) {
             Some(own) => !inputs.invalid_principals.contains(own),
@@ -99,6 +103,16 @@ impl AgentUpdate<'_> {
         request.decide()
     }
 
+    /// Returns whether the principal uses the certificate of another agent that is denied or revoked.
+    fn is_certificate_denied(&self, principal: &Principal) -> bool {
+        let Identity::Certificate { namespace, uid, .. } = &principal.identity else { return false };
+        // Users of other namespaces must not control this certificate.
+        let applies = |object: &AgentSummary| {
+            *object.namespace == **namespace || *object.namespace == *self.inputs.settings.own_namespace
+        };
+        self.inputs.certificate_holders.iter().any(|object| object.uid == *uid && object.is_denied() && applies(object))
+    }
+
     /// Stores the previous instance UID of an agent that another replica has renamed, and that still uses the
     /// certificate for the previous one (CSR-11). The agent's object proves this only until this replica writes the
     /// status.
@@ -109,6 +123,18 @@ impl AgentUpdate<'_> {
         {
             let until = Some(self.now.instant + PREVIOUS_CERTIFICATE_GRACE);
             self.state.previous_uid = Some(Box::new(PreviousUid { uid, until }));
+        }
+    }
+
+    /// Records whose certificate has begun to use this instance UID. The agents behind a gateway do not descend from it.
+    fn record_predecessor(&mut self, identity: &Identity) {
+        let is_new = self.state.object.as_ref().is_none_or(|object| object.epoch() == 0);
+        if let Some(holder) = identity.issued_to()
+            && is_new
+            && holder != self.uid
+            && !is_gateway(identity, &self.inputs.fleets)
+        {
+            self.state.predecessor = Some(holder);
         }
     }
 
@@ -160,7 +186,7 @@ impl AgentUpdate<'_> {
     }
 
     /// Disconnects the agent if a user has denied or revoked it, if it uses newer credentials at another replica, or if
-    /// its credential is no longer valid.
+    /// its credential is no longer valid or belongs to a denied agent.
     pub fn enforce_access(&mut self) {
         let Some(principal) = self.state.principal().cloned() else { return };
         let AgentInputs { objects, settings, fleets, invalid_principals, .. } = self.inputs;
@@ -174,6 +200,8 @@ impl AgentUpdate<'_> {
             self.disconnect(DisconnectReason::Superseded);
         } else if invalid_principals.contains(&principal) {
             self.disconnect(DisconnectReason::CredentialInvalid);
+        } else if self.is_certificate_denied(&principal) {
+            self.disconnect(DisconnectReason::CertificateDenied);
         }
     }
 

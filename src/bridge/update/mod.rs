@@ -22,7 +22,7 @@ use jiff::Timestamp;
 use opamp::{
     InstanceUid,
     offers::OfferKind,
-    session::{Changed, Channel, Effects, Presence, ReidentificationReason, Reidentified, Session},
+    session::{Changed, Channel, Effects, Presence, Reidentified, Session},
     time::Now,
     violation::Violation,
 };
@@ -124,7 +124,6 @@ impl<'a> AgentUpdate<'a> {
             call(&mut self.state.session, self.now);
         // These actions come first, because a client may use its new instance UID as soon as it has the message.
         for Reidentified { channel, to, reason } in reidentified {
-            let reason = if reason == ReidentificationReason::Requested { "Requested" } else { "Duplicate" };
             let client =
                 self.sender.filter(|sender| sender.channel() == channel).or_else(|| self.client_on(channel)).cloned();
             self.actions.list.extend(client.map(|client| AgentAction::RecordNewUid(client, to, reason)));

@@ -44,6 +44,9 @@ impl AgentUpdate<'_> {
             state.assignment.invalidate();
         }
         let Some(object) = object else { return self.write(previous.map(|_| Urgency::Other)) };
+        if object.epoch() > 0 {
+            state.predecessor = object.predecessor;
+        }
         let is_ours = is_written_by(object, &self.inputs.settings.owner);
         if is_ours && let Some((previous, requests)) = previous.as_ref().zip(object.requests.as_ref()) {
             self.send_granted(requests, &previous.requests.clone().unwrap_or_default());

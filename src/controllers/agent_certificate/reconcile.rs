@@ -185,6 +185,10 @@ impl<'a> CertificateReconciler<'a> {
         match actions::answer(secret, settings, is_known, ca, Timestamp::now())? {
             CsrAction::Patch(patch) => self.patch(secret, patch, Some(settings.into())).await?,
             CsrAction::Forward(csr, issuer) => {
+                if let Some(why) = self.context.fleet_cache.load().policy().issuer_fault(issuer) {
+                    let refusal = secret.refusal_patch(&why, Timestamp::now());
+                    return Ok(self.patch(secret, refusal, Some(Signer::External)).await?);
+                }
                 let cert_manager = CertManager { context: self.context, requests: &self.requests };
                 if let Some(patch) = cert_manager.request(secret, &csr, issuer, settings.duration(), ca).await {
                     self.patch(secret, patch, Some(Signer::External)).await?;

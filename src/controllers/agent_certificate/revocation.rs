@@ -12,7 +12,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::{
-    observe::{ObservedCertificates, revoked_agents},
+    observe::{NamespacedAgent, ObservedCertificates, revoked_agents},
     plan::{CertificatePlan, CertificateStep},
 };
 use crate::{
@@ -57,7 +57,7 @@ impl RevocationPlanner<'_> {
         if !is_listed && lacks_finalizer(observed) {
             steps.push(CertificateStep::AddFinalizer);
         }
-        if !is_listed && self.list.free_entries(self.now) > 0 {
+        if !is_listed && self.has_room_for(&observed.agent) {
             steps.push(CertificateStep::UpdateRevocationList);
         }
         let listed =
@@ -67,6 +67,10 @@ impl RevocationPlanner<'_> {
             steps.push(CertificateStep::RemoveFinalizer);
         }
         CertificatePlan { steps, look_again: (!is_listed).then(|| saturating_add(self.now, FULL_LIST_INTERVAL)) }
+    }
+
+    fn has_room_for(&self, agent: &NamespacedAgent) -> bool {
+        self.list.has_room_for(HolderId::of(&agent.namespace, &agent.uid)) || self.list.has_expired_entries(self.now)
     }
 
     /// Returns the entries that the list lacks for all revoked agents. Returns none until a plan has asked for one.

@@ -131,18 +131,24 @@ impl CleanupPlanner {
             self.needs_matching.retain(|agent| disconnected.contains(agent));
         }
         self.next_pod_check.retain(|_, at| instant < *at);
+        let predecessors: BTreeSet<_> = agents.iter().filter_map(|agent| agent.predecessor).collect();
         let mut tasks = Vec::new();
         for agent in agents.iter().filter(|agent| !agent.is_terminating) {
+            let may_expire = !passes_on_revocations(agent, &predecessors, wall);
             let needs_matching = || self.needs_matching.contains(&key(agent));
             let has_new_command = agent.requests.as_ref().is_some_and(|requests| requests.is_condition_outdated);
             let is_outdated =
                 is_disconnected(agent) && (has_new_command || has_unapplied_decision(agent) || needs_matching());
             let is_orphaned = agent.is_connected() && owner(agent).is_some_and(|owner| gone_replicas.contains(&owner));
-            if surplus.contains(&key(agent)) || is_expired(agent, &retention, wall) {
+            let has_expired = may_expire && is_expired(agent, &retention, wall);
+            if surplus.contains(&key(agent)) || has_expired {
                 tasks.push(CleanupTask::Delete(Arc::clone(agent)));
             } else if is_orphaned || is_outdated {
                 tasks.push(CleanupTask::UpdateStatus(Arc::clone(agent)));
-            } else if expires_with_pod(agent, &retention, wall) && !self.next_pod_check.contains_key(&key(agent)) {
+            } else if may_expire
+                && expires_with_pod(agent, &retention, wall)
+                && !self.next_pod_check.contains_key(&key(agent))
+            {
                 tasks.push(CleanupTask::DeleteIfPodIsGone(Arc::clone(agent)));
             }
         }
@@ -191,6 +197,12 @@ impl CleanupPlanner {
     }
 }
 
+/// Returns whether a revocation of the agent's predecessor needs this object to find a certificate or a further agent.
+fn passes_on_revocations(agent: &AgentSummary, predecessors: &BTreeSet<InstanceUid>, now: Timestamp) -> bool {
+    let has_certificate = agent.certificate.as_ref().is_some_and(|certificate| now < certificate.not_after);
+    agent.predecessor.is_some() && (has_certificate || predecessors.contains(&agent.uid))
+}
+
 /// Returns whether the object must be deleted now if the agent's pod is gone. Objects that are kept forever stay.
 fn expires_with_pod(
     agent: &AgentSummary,
@@ -207,7 +219,6 @@ fn expires_with_pod(
 fn is_disconnected(agent: &AgentSummary) -> bool {
     agent.connected.as_ref().is_some_and(|connected| connected.status != ConditionStatus::True)
 }
-
 
 /// Returns whether a user has made a decision about the agent that its status does not show yet.
 fn has_unapplied_decision(agent: &AgentSummary) -> bool {
@@ -410,5 +421,25 @@ mod tests {
         let spec = serde_json::from_value(json!({"selector": {}})).expect("a spec");
         let period = AgentFleet::new("edge", spec).spec.retention.period();
         assert_eq!(period, Some(Duration::from_secs(24 * 3_600)));
+    }
+
+    #[test]
+    fn objects_stay_while_a_revocation_of_their_predecessor_needs_them() {
+        for (case, predecessor, not_after, has_successor, expected) in [
+            ("a valid certificate", Some(1), "2026-11-29T13:00:01Z", false, true),
+            ("a successor", Some(1), SINCE, true, true),
+            ("neither", Some(1), SINCE, false, false),
+            ("no predecessor", None, "2026-11-29T13:00:01Z", true, false),
+        ] {
+            let mut object = agent(2, "shop", "False", 1);
+            object["status"]["certificate"] = json!({"serial": "01", "notAfter": not_after});
+            if let Some(number) = predecessor {
+                object["metadata"]["labels"] =
+                    json!({"opamp.dev/predecessor": agent(number, "shop", "False", 1)["metadata"]["name"]});
+            }
+            let object = &agents([object])[0];
+            let predecessors = BTreeSet::from_iter(has_successor.then_some(object.uid));
+            assert_eq!(passes_on_revocations(object, &predecessors, NOW), expected, "{case}");
+        }
     }
 }

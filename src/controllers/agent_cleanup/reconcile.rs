@@ -160,7 +160,10 @@ async fn update_disconnected(
     gone: &BTreeSet<HolderIdentity>,
 ) -> Result<(), RequestError> {
     let api: Api<Agent> = Api::namespaced(context.client.clone(), &agent.namespace);
-    let found = context.requests.send(api.get(&agent.uid.to_string())).await?;
+    let mut found = context.requests.send(api.get(&agent.uid.to_string())).await?;
+    if agent.inherits_revocation() {
+        found.spec.access = agent.access;
+    }
     let previous = found.status.clone().unwrap_or_default();
     let status = status_of_disconnected(agent.uid, &found, gone, &context.fleet_cache.load(), Timestamp::now());
     let Some(status) = status else { return Ok(()) };

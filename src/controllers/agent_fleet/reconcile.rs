@@ -39,7 +39,7 @@ use crate::{
         compile::{CompilationResult, FleetFault, compile},
         connection_settings::RevisionConnectionSettings,
         credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
-        references::{SourceKind, UnresolvedReference},
+        references::{NOT_SERVED, SourceKind, UnresolvedReference},
         revision::{Revision, RevisionHash},
         revision_secret::{MAX_STORED, canonical_form, revision_secret_name},
     },
@@ -88,7 +88,11 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let (spec, secrets, commit) = (fleet.spec.clone(), context.replica.policy.secrets, next_commit(&fleet, &named));
     let account = context.replica.watch_client.budget().account(share_key(&inputs.object));
     let compile = move |references: &_| within_budget(&account, || compile(&spec, &named, references, secrets));
-    let revision = context.fleets.compute(&inputs, compile).await?;
+    let revision = if context.replica.policy.serves(&inputs.object.namespace) {
+        context.fleets.compute(&inputs, compile).await?
+    } else {
+        Arc::new(Err(vec![(FleetReason::NamespaceNotServed, NOT_SERVED.into())]))
+    };
     if matches!(&*revision, Err(faults) if *faults == [over_budget()]) {
         context.fleets.limit_lifetime(&inputs.object, STORAGE_RETRY);
     }
@@ -235,7 +239,7 @@ async fn plan_credentials(
                 Credentials::from_data(&uid, content.values.iter().map(|(key, value)| (&**key, &**value)))
             }),
         },
-        Ok(_) => StoredCredentials::NotOwned,
+        Ok(_) | Err(UnresolvedReference::Protected) => StoredCredentials::NotOwned,
         Err(UnresolvedReference::Object | UnresolvedReference::Key) => StoredCredentials::Missing,
         // Leave the Secret as it is until the operator can compare it.
         Err(UnresolvedReference::Unreadable(cause)) => {

@@ -11,12 +11,8 @@ use tokio::sync::broadcast;
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 
 use crate::{
-    certificates::{
-        CA_KEY,
-        config_maps::{CA_NAME, config_map},
-        pem::write_certificates,
-        post_parameters,
-    },
+    api::secrets::CA_NAME,
+    certificates::{CA_KEY, config_maps::config_map, pem::write_certificates, post_parameters},
     controllers::{
         context::{Context, LeaderContext},
         inputs::watches::InputKey,

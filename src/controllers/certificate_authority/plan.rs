@@ -8,28 +8,33 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::ResourceExt as _;
 
-use crate::certificates::{
-    CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
-    agent_name::is_name_segment,
-    ca::{AuthorityError, CertificateAuthority},
-    config_maps::{
-        CA_NAME, CLUSTER_ANNOTATION, ISSUERS_ANNOTATION, PublishedRevocations, TrustedAuthorities, read_keys,
-        write_keys,
+use crate::{
+    api::secrets::CA_NAME,
+    certificates::{
+        CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
+        agent_name::is_name_segment,
+        ca::{AuthorityError, CertificateAuthority},
+        config_maps::{
+            CLUSTER_ANNOTATION, ISSUERS_ANNOTATION, PublishedRevocations, TrustedAuthorities, read_keys, write_keys,
+        },
+        key::PrivateKey,
+        pem::{MAX_CERTIFICATES, PemError, read_certificates, write_certificates},
+        revocation_list::{Revocation, Revocations},
+        secret_value, tls_secret,
+        x509::{CertificateFields, saturating_add},
     },
-    key::PrivateKey,
-    pem::{MAX_CERTIFICATES, PemError, read_certificates, write_certificates},
-    revocation_list::{Revocation, Revocations},
-    secret_value, tls_secret,
-    x509::{CertificateFields, saturating_add},
 };
 
 /// Annotation by which an admin requests a new CA. Each new value requests one. The previous CA stays trusted.
 pub const ROTATE_ANNOTATION: &str = "opamp.dev/rotate";
 /// Annotation with the value of [`ROTATE_ANNOTATION`] that led to the last new CA.
 pub const ROTATED_ANNOTATION: &str = "opamp.dev/rotated";
+/// The prefix of the keys of the Secret that contain the private keys of previous CAs.
+const RETIRED_PREFIX: &str = "retired-";
+
 /// How often the revocation list is signed again, so that it does not expire if there is no leader for days.
 const LIST_RENEWAL_INTERVAL: Duration = Duration::from_secs(86_400);
 
@@ -69,6 +74,8 @@ pub struct CaState {
     pub authority: CertificateAuthority,
     /// The previous signing CA, if an admin has requested a new one.
     pub previous_authority: Option<CertificateAuthority>,
+    /// The previous CAs that are still trusted and whose keys are known. They sign only revocation lists.
+    pub retired: Vec<CertificateAuthority>,
     /// All trusted CAs.
     pub trusted: TrustedAuthorities,
     /// The Secret that must be written first, if the stored one differs.
@@ -102,13 +109,34 @@ impl CaState {
             values.extend([(CERTIFICATE_KEY, chain.as_str()), (PRIVATE_KEY, key.expose())]);
         }
         let mut desired = tls_secret(secret.cloned(), CA_NAME, &values);
+        let data = desired.data.get_or_insert_default();
+        if let (Some(previous), Some(key)) = (&previous_authority, stored.value(PRIVATE_KEY)) {
+            data.insert(format!("{RETIRED_PREFIX}{}.key", previous.fields().key.short()), ByteString(key.into()));
+        }
+        let retired = retain_retired(data, &trusted);
         let annotations = desired.annotations_mut();
         annotations.insert(CLUSTER_ANNOTATION.into(), trusted.cluster.clone());
         annotations.insert(ISSUERS_ANNOTATION.into(), write_keys(&trusted.issuers));
         annotations.extend(rotation.map(|rotation| (ROTATED_ANNOTATION.to_owned(), rotation.to_owned())));
         let secret_to_write = Some(desired).filter(|desired| secret != Some(desired));
-        Ok(Self { authority, previous_authority, trusted, secret_to_write })
+        Ok(Self { authority, previous_authority, retired, trusted, secret_to_write })
     }
+}
+
+/// Removes the private keys of previous CAs that are no longer trusted. Returns the CAs of the others.
+fn retain_retired(data: &mut BTreeMap<String, ByteString>, trusted: &TrustedAuthorities) -> Vec<CertificateAuthority> {
+    let mut retired = Vec::new();
+    data.retain(|name, value| {
+        if !name.starts_with(RETIRED_PREFIX) {
+            return true;
+        }
+        let key = PrivateKey::from_bytes(&value.0);
+        let load = |certificate| CertificateAuthority::load(write_certificates([certificate]).as_bytes(), &key).ok();
+        let Some(authority) = trusted.bundle.iter().find_map(load) else { return false };
+        retired.push(authority);
+        true
+    });
+    retired
 }
 
 /// The stored Secret and the published CAs.
@@ -185,19 +213,23 @@ pub fn plan_revocation_list(
     last: Option<PublishedRevocations>,
     missing: impl FnOnce(&Revocations) -> Vec<Revocation>,
     ca: &CertificateAuthority,
+    retired: &[CertificateAuthority],
     now: Timestamp,
 ) -> Result<PublishedRevocations, AuthorityError> {
     let mut revocations = last.as_ref().map(|last| last.revocations.clone()).unwrap_or_default();
     revocations.remove_expired(now);
-    let (mut added, signed_by) = (missing(&revocations), ca.fields().key);
-    added.truncate(revocations.free_entries(now));
+    for entry in missing(&revocations) {
+        if revocations.has_room_for(entry.holder) {
+            revocations.revoke(entry);
+        }
+    }
+    let signed_by = ca.fields().key;
     // The number must grow even if the last list was lost, so it is at least the number of seconds since 1970.
     let number = last.as_ref().map_or(0, |last| last.number.saturating_add(1)).max(now.as_second().unsigned_abs());
     let last = last.filter(|it| it.signed_by == signed_by && now < saturating_add(it.signed_at, LIST_RENEWAL_INTERVAL));
-    if let Some(last) = last.filter(|_| added.is_empty()) {
+    if let Some(last) = last.filter(|last| last.revocations == revocations) {
         return Ok(last);
     }
-    added.into_iter().for_each(|entry| revocations.revoke(entry));
-    let pem = revocations.sign(ca, number, now)?;
+    let pem = revocations.sign(ca, retired, number, now)?;
     Ok(PublishedRevocations { number, signed_at: now, signed_by, revocations, list: pem })
 }

@@ -16,15 +16,14 @@ use tokio_stream::wrappers::WatchStream;
 
 use super::{
     plan::{CaState, CaStateError, plan_revocation_list},
-    server_certificate::{self, SERVER_SECRET_NAME},
+    server_certificate,
 };
 use crate::{
+    api::secrets::{CA_NAME, SERVER_SECRET_NAME},
     certificates::{
-        ca::AuthorityError,
+        ca::{AuthorityError, CertificateAuthority},
         client_ca_owners::{ClientCaOwners, OWNERS_NAME},
-        config_maps::{
-            CA_NAME, PublishedRevocations, REVOCATIONS_NAME, TrustConfigMapError, TrustedAuthorities, config_map,
-        },
+        config_maps::{PublishedRevocations, REVOCATIONS_NAME, TrustConfigMapError, TrustedAuthorities, config_map},
         post_parameters,
     },
     controllers::{
@@ -117,7 +116,7 @@ impl CaReconciler<'_> {
         let trusted = published.as_ref().and_then(|it| TrustedAuthorities::read(it).ok());
         let (trusted, now) = (trusted.or_else(|| trust.snapshot().authorities().cloned()), Timestamp::now());
         let plan = CaState::plan(secret.as_ref(), trusted.as_ref(), cluster.as_deref(), now);
-        let CaState { authority, previous_authority, trusted, secret_to_write } =
+        let CaState { authority, previous_authority, retired, trusted, secret_to_write } =
             plan.inspect_err(|_| self.set_signing_ca(None))?;
         if let (Some(names), Some(previous)) = (server_names, &previous_authority)
             && server_certificate::should_renew_before_rotation(server.as_ref(), previous, now)
@@ -135,7 +134,7 @@ impl CaReconciler<'_> {
         self.set_signing_ca(Some(Arc::clone(&ca)));
         // A problem with the server's certificate must not block revocations.
         let server = self.reconcile_server_certificate(server, &ca).await;
-        self.reconcile_revocation_list(list, &ca).await.and(server)
+        self.reconcile_revocation_list(list, &ca, &retired).await.and(server)
     }
 
     /// Passes the CA to the controller of agent certificates, which reconciles all agents if the CA has changed.
@@ -162,15 +161,18 @@ impl CaReconciler<'_> {
         &self,
         found: Option<ConfigMap>,
         ca: &SigningCa,
+        retired: &[CertificateAuthority],
     ) -> Result<(), CaReconcileError> {
         let last_valid = || self.context.trust.snapshot().revocations().cloned();
         // An empty list must not replace an invalid one: revoked certificates would become valid again.
         let read = |found| PublishedRevocations::read(found).or_else(|error| last_valid().ok_or(error));
         let (stored, now) = (found.as_ref().map(read).transpose()?.or_else(last_valid), Timestamp::now());
         let missing = |list: &_| RevocationPlanner { list, ca, now }.all_missing_entries(self.context);
-        let list = plan_revocation_list(stored, missing, &ca.authority, now)?;
-        if list.revocations.free_entries(now) == 0 {
-            tracing::error!("the revocation list is full; revoked Agents keep their finalizer until entries expire");
+        let list = plan_revocation_list(stored, missing, &ca.authority, retired, now)?;
+        if missing(&list.revocations).iter().any(|entry| !list.revocations.has_room_for(entry.holder)) {
+            tracing::error!(
+                "a namespace has used up its share of the revocation list; its revoked Agents keep their finalizer until entries expire"
+            );
         }
         self.context.metrics.revoked.set(list.revocations.count().try_into().unwrap_or(i64::MAX));
         self.publish(list.to_config_map(&self.context.namespace), found).await

@@ -4,18 +4,19 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 
-use crate::certificates::{
-    CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
-    ca::{AuthorityError, BACKDATED, CertificateAuthority, SERVER_LIFETIME},
-    config_maps::TrustedAuthorities,
-    key::{KeyId, PrivateKey},
-    pem::read_certificates,
-    secret_value, tls_secret,
-    x509::{CertificateFields, saturating_add, saturating_duration},
+use crate::{
+    api::secrets::SERVER_SECRET_NAME,
+    certificates::{
+        CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
+        ca::{AuthorityError, BACKDATED, CertificateAuthority, SERVER_LIFETIME},
+        config_maps::TrustedAuthorities,
+        key::{KeyId, PrivateKey},
+        pem::read_certificates,
+        secret_value, tls_secret,
+        x509::{CertificateFields, saturating_add, saturating_duration},
+    },
 };
 
-/// The name of the Secret in the operator's namespace.
-pub const SERVER_SECRET_NAME: &str = "opamp-server-tls";
 /// Annotation with the names in the certificate, separated by commas.
 const NAMES_ANNOTATION: &str = "opamp.dev/server-names";
 

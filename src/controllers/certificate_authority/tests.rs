@@ -5,12 +5,16 @@ use k8s_openapi::{
     api::core::v1::{ConfigMap, Secret},
 };
 use kube::ResourceExt as _;
+use opamp::InstanceUid;
+use x509_parser::pem::Pem;
 
-use super::plan::{CaState, CaStateError, ROTATE_ANNOTATION};
+use super::plan::{CaState, CaStateError, ROTATE_ANNOTATION, plan_revocation_list};
 use crate::certificates::{
     ca::AuthorityError,
     config_maps::{CLUSTER_ANNOTATION, ISSUERS_ANNOTATION, TrustedAuthorities},
     key::KeyId,
+    revocation_list::{HolderId, Revocation},
+    serial::Serial,
     tests::{at, intermediate},
     x509::CertificateFields,
 };
@@ -240,4 +244,29 @@ fn ca_rotation_fails_when_the_bundle_is_full() {
     assert_eq!(stored.look(65).map(|_| ()), Err(CaStateError::BundleFull));
     stored.annotate(ROTATE_ANNOTATION, "63");
     assert_eq!(active(&stored.look(66).unwrap()), before, "the annotation was removed");
+}
+
+#[test]
+fn previous_ca_signs_its_own_revocation_list_while_it_is_trusted() {
+    let mut stored = Stored::default();
+    let first = stored.settle(0);
+    stored.annotate(ROTATE_ANNOTATION, "1");
+    stored.settle(1);
+    let second = stored.settle(2);
+    let (serial, holder) = (Serial::random(), HolderId::of("shop", &InstanceUid::generate()));
+    let entry = Revocation { issuer: active(&first), serial: serial.clone(), holder, at: at(2), not_after: at(99) };
+    let published = plan_revocation_list(None, |_| vec![entry], &second.authority, &second.retired, at(2)).unwrap();
+    let lists: Vec<_> = Pem::iter_from_buffer(published.list.as_bytes()).map(Result::unwrap).collect();
+    assert_eq!(lists.len(), 2);
+    let (_, list) = x509_parser::parse_x509_crl(&lists[1].contents).unwrap();
+    let (_, issuer) = x509_parser::parse_x509_certificate(first.authority.certificate()).unwrap();
+    assert_eq!(list.issuer(), issuer.subject());
+    let revoked: Vec<_> =
+        list.iter_revoked_certificates().map(x509_parser::prelude::RevokedCertificate::raw_serial).collect();
+    assert_eq!(revoked, [serial.as_bytes()]);
+
+    *stored.value("ca.crt") = second.authority.chain().into_bytes();
+    assert!(stored.settle(3).retired.is_empty());
+    let keys: Vec<_> = stored.secret.unwrap().data.unwrap().into_keys().collect();
+    assert_eq!(keys, ["ca.crt", "tls.crt", "tls.key"], "the key of the previous CA is gone");
 }

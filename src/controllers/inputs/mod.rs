@@ -19,7 +19,7 @@ use self::{
     watches::{InputKey, object_ref},
 };
 use crate::{
-    api::agent_fleet::AgentFleet,
+    api::{agent_fleet::AgentFleet, secrets::check_secret},
     kubernetes::{ObjectKey, RequestError, Watchable},
     revisions::{
         compile::FleetInput,
@@ -117,6 +117,9 @@ impl InputSnapshot {
         let mut resolved = ResolvedReferences::new();
         for reference in references {
             let value = self.content(reference.kind, &reference.name).await?.and_then(|content| {
+                if reference.kind == SourceKind::Secret {
+                    check_secret(&reference.name, content.secret_type.as_deref())?;
+                }
                 let value = content.values.get(&reference.key).ok_or(UnresolvedReference::Key)?;
                 Ok(Credential::new(value.clone(), content.secret_type.as_deref()))
             });

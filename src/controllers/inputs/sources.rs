@@ -23,8 +23,9 @@ use tokio::sync::OnceCell;
 
 use super::watches::InputWatches;
 use crate::{
+    fleets::Policy,
     kubernetes::{ApiRequests, Kept, ObjectCache, ObjectKey, RequestError, Watchable},
-    revisions::references::{SourceKind, UnresolvedReference},
+    revisions::references::{NOT_SERVED, SourceKind, UnresolvedReference},
 };
 
 /// One version of a ConfigMap or Secret.
@@ -56,11 +57,12 @@ pub struct Sources {
     client: Client,
     requests: ApiRequests,
     budget: MemoryBudget,
+    policy: Policy,
 }
 
 impl Sources {
     /// Starts the watches, and waits until both kinds are listed.
-    pub async fn watch(watches: &mut InputWatches, client: Client, requests: ApiRequests) -> Self {
+    pub async fn watch(watches: &mut InputWatches, client: Client, requests: ApiRequests, policy: Policy) -> Self {
         let config_maps = watch_metadata::<ConfigMap>(watches).await;
         Self {
             config_maps,
@@ -68,6 +70,7 @@ impl Sources {
             client,
             requests,
             budget: watches.budget().clone(),
+            policy,
         }
     }
 
@@ -95,6 +98,9 @@ impl Sources {
 
     /// Returns the content of a source. Fetches it unless it is cached. Errors are not cached.
     pub async fn content<'a>(&self, source: &'a Source) -> FetchResult<'a> {
+        if !self.policy.serves(&source.key.namespace) {
+            return Ok(Err(UnresolvedReference::Unreadable(NOT_SERVED.into())));
+        }
         match source.kind {
             SourceKind::ConfigMap => self.fetch::<ConfigMap>(source).await,
             SourceKind::Secret => self.fetch::<Secret>(source).await,

@@ -111,7 +111,7 @@ fn context(client: Client, fleet_cache: Arc<FleetCache>) -> Context {
         scope: scope(),
         namespace: "opamp-system".into(),
         policy: policy(),
-        agents: AgentCache::new(&scope()),
+        agents: AgentCache::new(&scope(), "opamp-system"),
         fleet_cache,
         effective_configs: Store::new(Scope::All, requests.clone()),
         metrics: super::ControllerMetrics::default(),

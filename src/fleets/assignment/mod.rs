@@ -106,6 +106,7 @@ impl FleetSnapshot {
     /// compared between replicas.
     #[must_use]
     pub fn new(mut fleets: Vec<Arc<FleetEntry>>, policy: Policy, generation: u64) -> Self {
+        fleets.retain(|fleet| policy.serves(&fleet.namespace));
         fleets.sort_by(|a, b| precedence(a).cmp(&precedence(b)));
         Self { fleets, policy, generation }
     }

@@ -50,7 +50,7 @@ fn selecting(mut fleet: FleetEntry, os: &str) -> FleetEntry {
 }
 
 fn policy() -> Policy {
-    Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld }
+    Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld, ..Policy::default() }
 }
 
 fn snapshot(fleets: Vec<FleetEntry>) -> FleetSnapshot {

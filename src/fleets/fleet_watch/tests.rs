@@ -197,7 +197,7 @@ fn revision(body: &'static str) -> Revision {
 }
 
 fn load(watches: WatchClient) -> (Arc<FleetCache>, tokio_util::sync::DropGuard) {
-    let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered };
+    let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered, ..Policy::default() };
     let (fleets, handle) = FleetWatcher::new(watches, Scope::All, policy, FleetMetrics::default());
     let stop = CancellationToken::new();
     tokio::spawn(fleets.run(stop.clone()));

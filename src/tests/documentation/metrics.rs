@@ -12,7 +12,7 @@ fn registered() -> BTreeSet<String> {
     let files = ["src", "crates"].map(|folder| files_below(folder, "rs")).concat();
     for file in files.into_iter().filter(|file| !file.ends_with(file!())) {
         let source = fs::read_to_string(file).unwrap();
-        let calls = ["registry.register(", "encoder.encode_descriptor(", "encode_metric(&mut encoder,"];
+        let calls = ["registry.register(", "encoder.encode_descriptor(", "&mut encoder,"];
         let arguments = calls.iter().flat_map(|call| source.split(call).skip(1));
         let literals = arguments.filter_map(|arguments| arguments.trim_start().strip_prefix('"')?.split('"').next());
         names.extend(literals.map(|name| format!("opamp_operator_{name}")));

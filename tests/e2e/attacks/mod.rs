@@ -2,7 +2,9 @@
 //! with its expected result. Afterwards, an honest agent is served as before.
 
 mod anonymous;
+mod boundaries;
 mod certificates;
+mod exhaustion;
 mod guessing;
 mod headers;
 mod requests;
@@ -23,7 +25,9 @@ use super::enrollment::{TOKEN, apply_fleet, enrollment_token};
 use crate::harness::{
     Kind, Operator, Scenario,
     caller::{BOTH, Caller, Outcome},
+    fleet,
     forge::{self, Identity},
+    remote_config,
     scripted::{Socket, full_report, heartbeat, new_uid, uid_text},
     wait_for,
 };
@@ -45,8 +49,12 @@ struct World {
 
 impl World {
     async fn begin(name: &str) -> Self {
+        Self::begin_with(name, &[]).await
+    }
+
+    async fn begin_with(name: &str, flags: &[&str]) -> Self {
         let scenario = Scenario::begin(name).await;
-        let operator = scenario.tls_replica("replica-0", &[]).await;
+        let operator = scenario.tls_replica("replica-0", flags).await;
         let ca = scenario.ca().await;
         apply_fleet(&scenario, &operator.websocket(), "Automatic", &json!({"duration": "1h", "renewBefore": "20m"}));
         scenario.apply(&[
@@ -71,6 +79,20 @@ impl World {
         Caller::new(self.operator.listen, &self.ca)
     }
 
+    /// Creates a ServiceAccount and a fleet of this name. The fleet lists only this account, and offers its name.
+    fn apply_account_fleet(&self, name: &str) {
+        let mut fleet = fleet(name).offering(&[name]).build();
+        let accounts = json!([{"namespace": self.scenario.namespace, "name": name}]);
+        fleet["spec"]["enrollment"] = json!({"methods": ["ServiceAccount"], "serviceAccounts": accounts});
+        let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}});
+        self.scenario.apply(&[account, remote_config(name).file("a", name).build(), fleet]);
+    }
+
+    fn account_token(&self, name: &str) -> String {
+        let arguments = ["-n", &self.scenario.namespace, "create", "token", name, "--audience=opamp.dev"];
+        self.scenario.cluster.kubectl(&arguments, "").trim().to_owned()
+    }
+
     /// An honest agent is served.
     async fn served(&self, case: &str) {
         wait_for(&format!("an honest agent is served: {case}"), SOON, async || {
@@ -92,10 +114,17 @@ impl World {
 
     /// An agent of the fleet `edge` that has got its certificate by right, and has used it once.
     async fn enrolled(&self) -> (Bytes, Identity) {
-        let (uid, key) = (new_uid(), KeyPair::generate().expect("a key"));
+        let uid = new_uid();
+        let identity = self.enroll(&self.caller().bearer(TOKEN), &uid).await;
+        (uid, identity)
+    }
+
+    /// Requests a certificate for this uid, and uses it once.
+    async fn enroll(&self, caller: &Caller, uid: &Bytes) -> Identity {
+        let key = KeyPair::generate().expect("a key");
         let request = CertificateParams::default().serialize_request(&key).and_then(|it| it.pem()).expect("a request");
-        let mut socket = self.caller().bearer(TOKEN).websocket().await.expect("a member of the fleet");
-        let mut answer = socket.exchange(&asking(&uid, request.as_bytes())).await;
+        let mut socket = caller.websocket().await.expect("a member of the fleet");
+        let mut answer = socket.exchange(&asking(uid, request.as_bytes())).await;
         let chain = loop {
             if let Some(chain) = certificate_in(&answer) {
                 break chain;
@@ -104,13 +133,13 @@ impl World {
         };
         let identity = Identity { chain, key: key.serialize_pem() };
         let mut socket = self.caller().presenting(&identity).websocket().await.expect("it was issued to the agent");
-        socket.exchange(&report(&uid)).await;
+        socket.exchange(&report(uid)).await;
         wait_for("the certificate is in use", SOON, async || {
-            let status = self.agent(&uid).await["status"]["certificate"].clone();
+            let status = self.agent(uid).await["status"]["certificate"].clone();
             if status["inUseSince"].is_string() { Ok(()) } else { Err(status.to_string()) }
         })
         .await;
-        (uid, identity)
+        identity
     }
 
     async fn agent(&self, uid: &Bytes) -> Value {

@@ -244,9 +244,8 @@ spec:
                           x-kubernetes-list-type: atomic
                         url:
                           description: |-
-                            The `http` or `https` URL, of at most 2048 characters. The host must be
-                            a Service of this namespace, such as `discovery.telemetry.svc`, unless
-                            the operator's flag `--sink-hosts` allows others.
+                            The `http` or `https` URL, of at most 2048 characters. The operator's
+                            flag `--sink-hosts` must allow the host. By default, it allows none.
                           maxLength: 2048
                           minLength: 1
                           type: string
@@ -319,8 +318,8 @@ spec:
                     properties:
                       duration:
                         description: |-
-                          How long a certificate is valid, in hours, minutes and seconds; at least
-                          `1m`.
+                          How long a certificate is valid, in hours, minutes and seconds; from
+                          `1m` to `2160h`, which are 90 days.
                           Default: `168h`.
                         maxLength: 32
                         minLength: 2
@@ -330,6 +329,8 @@ spec:
                           rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$')
                         - message: "duration: must be at least 1m, so that there is time to renew"
                           rule: "!self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') || duration(self) >= duration('1m')"
+                        - message: "duration: must be at most 2160h (90 days); the operator renews certificates by itself"
+                          rule: "!self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') || duration(self) <= duration('2160h')"
                       issuer:
                         description: |-
                           The signer of the certificates.
@@ -345,7 +346,10 @@ spec:
                         - CertManager
                         type: string
                       issuerRef:
-                        description: "The cert-manager issuer. Set it only with `issuer: CertManager`."
+                        description: |-
+                          The cert-manager issuer. Set it only with `issuer: CertManager`. Unless
+                          it is an `Issuer`, the operator's flag `--allowed-issuers` must list it;
+                          otherwise the fleet is `Stalled, IssuerNotAllowed`.
                         properties:
                           group:
                             description: |-
@@ -459,9 +463,9 @@ spec:
                         `opamp.dev/enrollment-token`. The Secret's label `opamp.dev/fleet`
                         must name this fleet or be absent.
                       - `ServiceAccount`: the token of a ServiceAccount. ServiceAccounts of
-                        this namespace use the audience `opamp.dev`; those in
-                        `serviceAccounts` use the audience `opamp.dev/` followed by this
-                        namespace.
+                        this namespace use the audience `opamp.dev`; those of other
+                        namespaces use `opamp.dev/` followed by this namespace. See
+                        `serviceAccounts`.
                       - `Basic`: the user name and password in a Secret of this namespace of
                         type `kubernetes.io/basic-auth`. The Secret's label `opamp.dev/fleet`
                         must name this fleet.
@@ -485,9 +489,9 @@ spec:
                     x-kubernetes-list-type: set
                   serviceAccounts:
                     description: |-
-                      ServiceAccounts of any namespace that may join with a token for the
-                      audience `opamp.dev/` followed by the namespace of this fleet.
-                      ServiceAccounts of this namespace need no entry. At most 64.
+                      The ServiceAccounts that may join, at most 64. If the list has entries,
+                      no other ServiceAccount may join. Default: all ServiceAccounts of this
+                      namespace, so every pod there can read the fleet's configuration.
                     items:
                       description: A ServiceAccount of any namespace.
                       properties:
@@ -720,6 +724,7 @@ spec:
                       offer changes. Each step tolerates its share of them, rounded down. If
                       more connected members refuse a completed revision, the fleet is
                       `Stalled, AgentsFailed`. Default: `2%`.
+                    maximum: 1000000
                     minimum: 0
                     pattern: ^(100|[1-9]?[0-9])%$
                     x-kubernetes-int-or-string: true

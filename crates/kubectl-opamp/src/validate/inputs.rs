@@ -8,7 +8,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use kube::{Resource, ResourceExt as _};
 use opamp_operator::{
-    api::{agent_fleet::AgentFleet, freeze::Freeze},
+    api::{agent_fleet::AgentFleet, freeze::Freeze, secrets::check_secret},
     revisions::{
         compile::{FleetInput, InputSource, NamedInputs, compile},
         credentials::Credential,
@@ -107,6 +107,9 @@ fn decode<K: DeserializeOwned + Resource<DynamicType = ()>>(manifest: &mut Manif
 fn resolve(reference: &SourceReference, manifests: &[Manifest<'_>]) -> Result<Credential, UnresolvedReference> {
     let SourceReference { kind, name, key } = reference;
     let source = manifests.iter().rfind(|manifest| manifest.title() == format!("{kind} {name}"));
+    if *kind == SourceKind::Secret {
+        check_secret(name, source.and_then(|it| it.object["type"].as_str()))?;
+    }
     // SOPS encrypts the values.
     let source = &source.filter(|it| it.object.get("sops").is_none()).ok_or(UnresolvedReference::Object)?.object;
     let (plain, encoded) = match kind {

@@ -74,6 +74,8 @@ pub struct Presence {
     messages_from_address: u8,
     /// Number of all messages on this channel.
     messages: u8,
+    /// Whether the agent has polled with a sequence number. Other agents send only their instance UID (AMB-02).
+    pub(super) numbers_its_polls: bool,
 }
 
 impl Presence {
@@ -87,6 +89,7 @@ impl Presence {
             expected_within_seconds: expected_seconds(Duration::ZERO),
             messages_from_address: 1,
             messages: 1,
+            numbers_its_polls: false,
         }
     }
 

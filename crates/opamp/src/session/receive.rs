@@ -84,7 +84,7 @@ impl Session {
         let sender = Sender { channel: from, message: key, remote: inbound.remote.into() };
         let reply = match self.check_sender(sender, message, now, &mut effects) {
             Some(reply) => reply.encode(self.uid),
-            None if self.is_late(sender, message, now) => self.acknowledgement(),
+            None if self.is_late(sender, message, now) || self.is_foreign_poll(sender) => self.acknowledgement(),
             None => return self.process(inbound, sender, now),
         };
         ProcessedMessage { from, kind: SenderKind::Other(reply), has_new_attributes: false, one_time: None, effects }
@@ -131,10 +131,12 @@ impl Session {
 
     /// Returns whether the message comes from the connected agent of this session.
     ///
-    /// All agents that poll share one channel. A message belongs to the agent if it continues the sequence or uses the
-    /// same TCP connection. After a few messages from one address, the session does not expect the agent at another
-    /// address. The first report of a new process does not belong to the agent until the previous process is silent
-    /// (DUP-02).
+    /// All agents that poll share one channel. A message belongs to the agent if it continues the sequence, or uses the
+    /// TCP connection of the last numbered message. Clones of
+    /// a running machine continue the same sequence, so after a few messages from one address, the session does not
+    /// expect the agent at another. The first report of a new process does not belong to the agent until the previous
+    /// process is silent (DUP-02). These are guesses that tell clones apart. They do not stop a client that has the
+    /// agent's credential.
     fn is_sent_by_agent(&self, sender: Sender, message: &AgentToServer) -> bool {
         let Some(presence) = self.presence.filter(|it| it.is_on(Channel::Http) && sender.channel == Channel::Http)
         else {
@@ -187,12 +189,26 @@ impl Session {
         is_over && self.presence.is_some_and(|presence| presence.has_just_disconnected(sender.channel, now.instant))
     }
 
+    /// Returns whether a bare poll cannot be from the agent, because the agent's polls have sequence numbers.
+    fn is_foreign_poll(&self, sender: Sender) -> bool {
+        let Some(presence) = self.presence.filter(|presence| presence.is_on(Channel::Http)) else { return false };
+        sender.message.is_none() && presence.numbers_its_polls && presence.remote != sender.remote
+    }
+
     /// Processes a message from the agent of this session.
     fn process(&mut self, mut inbound: Inbound, sender: Sender, now: Now) -> ProcessedMessage {
         let (from, mut effects) = (sender.channel, Effects::default());
         match self.presence.as_mut().filter(|presence| presence.is_on(from)) {
+            // Anybody can send a bare poll, so it does not show where the agent is.
+            Some(presence) if sender.message.is_none() => presence.record(presence.remote, now.instant),
             Some(presence) => presence.record(sender.remote, now.instant),
             None => self.begin_channel(sender, now, &mut effects),
+        }
+        if let Some(presence) = &mut self.presence
+            && sender.message.is_some()
+            && is_heartbeat(&inbound.message)
+        {
+            presence.numbers_its_polls = true;
         }
         let order = sender.message.map(|next| SequenceOrder::advance(&mut self.last_message, next));
         if self.last_message.is_none() {
@@ -290,4 +306,16 @@ impl Session {
             effects.reidentified.push(Reidentified { channel, to, reason: ReidentificationReason::Duplicate });
         }
     }
+}
+
+/// Returns whether a message reports nothing.
+fn is_heartbeat(message: &AgentToServer) -> bool {
+    let AgentToServer { instance_uid, sequence_num, capabilities, .. } = message;
+    *message
+        == AgentToServer {
+            instance_uid: instance_uid.clone(),
+            sequence_num: *sequence_num,
+            capabilities: *capabilities,
+            ..AgentToServer::default()
+        }
 }

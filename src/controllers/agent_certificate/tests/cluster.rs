@@ -192,7 +192,7 @@ impl World {
         let missing = |list: &_| {
             self.observe().iter().flat_map(|agent| RevocationPlanner { list, ca, now }.missing_entries(agent)).collect()
         };
-        let list = plan_revocation_list(self.revocations(), missing, &ca.authority, now).unwrap();
+        let list = plan_revocation_list(self.revocations(), missing, &ca.authority, &[], now).unwrap();
         self.published = Some(list.to_config_map("opamp-system"));
     }
 

@@ -171,8 +171,14 @@ impl CertificateContext {
             namespace: "opamp-system".into(),
             cluster: None,
             server_names: Some(server_names(&[], "opamp-system")),
-            agents: AgentCache::new(&Scope::All),
-            fleet_cache: FleetCache::fixed(Vec::new(), Policy::default()),
+            agents: AgentCache::new(&Scope::All, "opamp-system"),
+            fleet_cache: FleetCache::fixed(
+                Vec::new(),
+                Policy {
+                    issuers: ["ClusterIssuer/corp", "ClusterIssuer/corporate"].map(String::from).into(),
+                    ..Policy::default()
+                },
+            ),
             certificates: CertificateCache::new(&Scope::All),
             trust: TrustStore::new(),
             metrics: CertificateMetrics::default(),

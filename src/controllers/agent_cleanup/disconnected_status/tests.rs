@@ -33,7 +33,7 @@ fn snapshot(fleets: &[(&str, &str)]) -> FleetSnapshot {
     let fleets = fleets
         .iter()
         .map(|(namespace, name)| Arc::new(FleetEntry { uid: "uid".into(), ..test_fleet(namespace, name) }));
-    let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld };
+    let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld, ..Policy::default() };
     FleetSnapshot::new(fleets.collect(), policy, 1)
 }
 
@@ -60,7 +60,8 @@ fn access_changes_update_conditions_of_disconnected_agents() {
                 Arc::new(FleetEntry { enrollment, ..(**fleet).clone() })
             })
             .collect();
-        let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld };
+        let policy =
+            Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld, ..Policy::default() };
         FleetSnapshot::new(fleets, policy, 1)
     };
     let automatic = snapshot(&[("telemetry", "edge")]);
@@ -138,7 +139,8 @@ fn status_drops_effective_config_secret_that_the_fleet_does_not_store() {
     ] {
         let fleets = snapshot(&[("telemetry", fleet)]);
         let fleets = fleets.iter().map(|fleet| Arc::new(FleetEntry { effective_config: detail, ..(**fleet).clone() }));
-        let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld };
+        let policy =
+            Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld, ..Policy::default() };
         let snapshot = FleetSnapshot::new(fleets.collect(), policy, 1);
         let after = after(&agent(&previous, None), &BTreeSet::new(), &snapshot).expect("a status");
         let config = after.effective_config.expect("a configuration");

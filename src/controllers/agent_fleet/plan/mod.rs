@@ -214,6 +214,10 @@ fn other_faults(fleet: &AgentFleet, observed: &ObservedFleetState<'_>) -> Vec<Fl
                        remove it from spec.enrollment.methods, or add the namespace to the operator's --anonymous-namespaces";
         reasons.push((FleetReason::AnonymousNotAllowed, message.into()));
     }
+    let issuer = fleet.spec.enrollment.certificates.issuer_ref.as_ref();
+    if let Some(message) = issuer.and_then(|issuer| observed.policy.issuer_fault(issuer)) {
+        reasons.push((FleetReason::IssuerNotAllowed, message));
+    }
     reasons.extend_from_slice(observed.enrollment);
     if let Some(limit) = observed.reached_object_limit {
         let message =

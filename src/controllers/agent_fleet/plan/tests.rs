@@ -59,8 +59,11 @@ impl World {
         let rollout = json!({"phase": "Completed", "epoch": 1, "threshold": "All"});
         fleet.status =
             Some(serde_json::from_value(json!({"observedGeneration": -1, "rollout": rollout})).expect("a status"));
-        let policy =
-            Policy { anonymous: ["telemetry".to_owned()].into_iter().collect(), secrets: SecretContent::Offered };
+        let policy = Policy {
+            anonymous: ["telemetry".to_owned()].into_iter().collect(),
+            secrets: SecretContent::Offered,
+            ..Policy::default()
+        };
         Self {
             fleet,
             stored: BTreeMap::new(),

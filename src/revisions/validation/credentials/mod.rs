@@ -73,7 +73,9 @@ fn valid<T>(
 ) -> Result<T, CredentialFault> {
     let credential = lookup(reference, found).map_err(|error| match error {
         UnresolvedReference::Object | UnresolvedReference::Key => (ReferenceNotFound, error.describe(reference)),
-        UnresolvedReference::Unreadable(_) => (ReferenceNotReadable, error.describe(reference)),
+        UnresolvedReference::Protected | UnresolvedReference::Unreadable(_) => {
+            (ReferenceNotReadable, error.describe(reference))
+        }
     })?;
     check(&credential.value).map_err(|fault| (InvalidReference, format!("{reference} {fault}")))
 }

@@ -440,3 +440,13 @@ fn queued_new_uid_does_not_reach_the_next_connection() {
     harness.closes(1);
     assert_eq!(new_uid_in(&harness.receive(socket(2), say(2))), None);
 }
+
+#[test]
+fn poll_without_a_number_does_not_take_over_an_agent_that_numbers_its_polls() {
+    // AMB-02, AMB-14
+    let mut harness = polling(10);
+    assert!(is_acknowledgement(&harness.receive_poll(1, 2, say(0))));
+    assert!(is_acknowledgement(&harness.receive_poll(1, 2, say(1_000_000))));
+    assert_eq!(new_uid_in(&harness.receive_poll(1, 1, say(11))), None);
+    assert!(new_uid_in(&harness.receive_poll(1, 2, say(1_000_001))).is_some());
+}

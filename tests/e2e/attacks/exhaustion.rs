@@ -1,0 +1,184 @@
+//! One tenant or one token tries to stop a replica. After each attack, a new fleet gets its configuration to an agent.
+
+use std::io::Write as _;
+
+use flate2::{Compression, write::GzEncoder};
+use futures::future::join_all;
+use opamp::messages::{AgentToServer, ComponentHealth};
+use prost::{Message as _, encoding::bytes::encode};
+use serde_json::json;
+
+use super::{super::enrollment::enrollment_token, SOON, TOKEN, World};
+use crate::harness::{
+    Kind,
+    caller::{BOTH, Outcome},
+    fleet, remote_config,
+    scripted::{attribute, full_report, new_uid, uid_text},
+    system::{peak_memory, processor_seconds},
+    wait_for,
+};
+
+/// The memory limit of the replica. It is a quarter of the default, so that the attacks reach it sooner.
+const LIMIT: u64 = 256 << 20;
+const LIMIT_FLAG: &str = "--memory-limit=268435456";
+
+const LATE: &str = "9999-12-31T23:59:59Z";
+
+impl World {
+    async fn assert_unharmed(&self) {
+        let mut bystander = fleet("bystander").offering(&["bystander"]).build();
+        bystander["spec"]["enrollment"] = json!({"methods": ["EnrollmentToken"]});
+        let token = "the-token-of-a-bystander";
+        let config = remote_config("bystander").file("a", "a: 1").build();
+        self.scenario.apply(&[enrollment_token("bystander", token, Some("bystander")), config, bystander]);
+        wait_for("the agent of a new fleet gets its configuration", SOON, async || {
+            match self.caller().bearer(token).says(&full_report(&new_uid(), "bystander"), BOTH[0]).await {
+                Outcome::Answered(answer) if answer.remote_config.is_some() => Ok(()),
+                other => Err(other.word()),
+            }
+        })
+        .await;
+        let peak = peak_memory(self.operator.pid());
+        assert!(peak < LIMIT, "a peak of {} MiB", peak >> 20);
+    }
+
+    async fn post_zipped(&self, message: &[u8]) {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(message).unwrap();
+        let caller = self.caller().bearer(TOKEN).header("Content-Encoding", "gzip");
+        caller.post(&encoder.finish().unwrap()).await.expect("an answer");
+    }
+}
+
+fn field(number: u32, content: &[u8]) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    encode(number, &content.to_vec(), &mut encoded);
+    encoded
+}
+
+/// Returns a `ComponentHealth` with this many entries in its map, each with this value.
+fn health_map(entries: usize, value: &[u8]) -> Vec<u8> {
+    let entry = |number: usize| [field(1, format!("{number:02x}").as_bytes()), field(2, value)].concat();
+    (0..entries).flat_map(|number| field(6, &entry(number))).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nested_health_fits_into_memory() {
+    let world = World::begin_with("nested-health", &[LIMIT_FLAG]).await;
+    let chain = (0..30).fold(field(6, &[]), |inner, _| field(6, &field(2, &inner)));
+    let health = health_map(200, &health_map(130, &chain));
+    assert!(health.len() < 4 << 20, "the message is within the size limit");
+    world.post_zipped(&[full_report(&new_uid(), "edge").encode_to_vec(), field(5, &health)].concat()).await;
+    world.assert_unharmed().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_of_one_token_fit_into_memory() {
+    let world = World::begin_with("large-sessions", &[LIMIT_FLAG]).await;
+    let attributes = |count| (0..count).map(|number| attribute(&format!("{number:0256}"), &"v".repeat(256)));
+    let mut large = full_report(&new_uid(), "edge");
+    large.agent_description.as_mut().unwrap().non_identifying_attributes.extend(attributes(63));
+    let part = ComponentHealth { last_error: "e".repeat(256), ..ComponentHealth::default() };
+    let parts = (0..128).map(|number| (format!("n/{number:0315}"), part.clone()));
+    large.health = Some(ComponentHealth { component_health_map: parts.collect(), ..ComponentHealth::default() });
+    let fill = async || {
+        let Ok(mut socket) = world.caller().bearer(TOKEN).websocket().await else { return };
+        for _ in 0..1_000 {
+            let sent = socket.send(&AgentToServer { instance_uid: new_uid(), ..large.clone() }).await;
+            let is_served = matches!(socket.receive().await, crate::harness::scripted::Received::Message(answer) if answer.error_response.is_none());
+            if sent.is_err() || !is_served {
+                return;
+            }
+        }
+    };
+    join_all((0..12).map(|_| fill())).await;
+    assert!(world.operator.log().contains("refused agents of a credential"), "the attack has reached the limit");
+    world.assert_unharmed().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn templates_that_are_programs_are_refused() {
+    let world = World::begin_with("programs", &[LIMIT_FLAG]).await;
+    let (open, close) = ("[".repeat(60), "]".repeat(60));
+    let programs = [
+        format!("{{{{ {}a }}}}", "-".repeat(200_000)),
+        "{% set n=namespace() %}{% set n.x=n %}{{ n }}".into(),
+        format!("{{% set n=namespace(x=[]) %}}{{% for i in range(1500) %}}{{% set n.x={open}n.x{close} %}}{{% endfor %}}{{{{ n.x }}}}"),
+        "{{ [[1]]|tojson(3000000000) }}".into(),
+        "{% set n=namespace(x=[],y=[]) %}{% for i in range(50) %}{% set n.x=[n.x,n.x] %}{% set n.y=[n.y,n.y] %}{% endfor %}{{ n.x==n.y }}".into(),
+    ];
+    for (number, program) in programs.iter().enumerate() {
+        let name = format!("program-{number}");
+        world.scenario.apply(&[remote_config(&name).file("a", program).templated().build()]);
+        world.scenario.condition((Kind::RemoteConfig, &name), ("Ready", "False", "InvalidTemplate"), SOON).await;
+    }
+    world.assert_unharmed().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_error_text_costs_little_and_confirms_no_secret_of_another_fleet() {
+    let world = World::begin_with("long-error", &[LIMIT_FLAG]).await;
+    for number in 0..20 {
+        let name = format!("vault-{number}");
+        world.scenario.apply_secret(&name, "value", &format!("Winter-{number:04}"));
+        let mut vault = fleet(&name).offering(&[&name]).build();
+        vault["spec"]["enrollment"] = json!({"methods": ["EnrollmentToken"]});
+        world.scenario.apply(&[remote_config(&name).file_from_secret("a", &name, "value").build(), vault]);
+    }
+    world.scenario.condition((Kind::Fleet, "vault-19"), ("Ready", "True", "Completed"), SOON).await;
+    let unhealthy = |uid, last_error| {
+        let health = Some(ComponentHealth { last_error, ..ComponentHealth::default() });
+        AgentToServer { health, ..full_report(uid, "edge") }.encode_to_vec()
+    };
+    let (long, guessing, before) = (new_uid(), new_uid(), processor_seconds(world.operator.pid()));
+    world.post_zipped(&unhealthy(&long, "a".repeat(4_190_000))).await;
+    let used = processor_seconds(world.operator.pid()) - before;
+    assert!(used < 0.5, "{used} s");
+
+    let guesses = "Summer-0007 Winter-0007";
+    world.post_zipped(&unhealthy(&guessing, guesses.into())).await;
+    world.settled(&guessing).await;
+    assert_eq!(world.agent(&guessing).await["status"]["health"]["lastError"], guesses);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn objects_that_cannot_be_decoded_fail_alone() {
+    let mut world = World::begin_with("undecodable", &[LIMIT_FLAG]).await;
+    let (scenario, uid) = (&world.scenario, new_uid());
+    let kubectl =
+        |arguments: &[&str]| scenario.cluster.kubectl(&[&["-n", &scenario.namespace], arguments].concat(), "");
+    scenario.apply_secret("any", "a", "b");
+    scenario.apply_config_map("any", "a", "b");
+    let late_field = json!([
+        {"op": "replace", "path": "/metadata/managedFields/0/time", "value": LATE},
+        {"op": "add", "path": "/metadata/annotations", "value": {"a": "b"}},
+    ]);
+    for object in [
+        "secret/any",
+        "configmap/any",
+        "secret/edge-token",
+        "remoteconfig/base",
+        "agentfleet/edge",
+        "connectionsettings/edge",
+    ] {
+        kubectl(&["patch", object, "--type=json", "-p", &late_field.to_string()]);
+    }
+    scenario.apply(&[json!({"apiVersion": "opamp.dev/v1alpha1", "kind": "Agent", "metadata": {"name": uid_text(&uid)}, "spec": {"access": "Approved"}})]);
+    let late_status = json!({"status": {"commands": {"restart": {"requestedAt": LATE, "incarnation": "1"}}}});
+    kubectl(&[
+        "patch",
+        "agent",
+        &uid_text(&uid),
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        &late_status.to_string(),
+    ]);
+
+    world.operator = world.operator.kill_and_restart().await;
+    world.served("objects with late fields are still served").await;
+    let outcome = world.caller().bearer(TOKEN).says(&full_report(&uid, "edge"), BOTH[0]).await;
+    assert_eq!(outcome.word(), "error 2", "an unreadable Agent may contain a denial");
+    assert!(world.operator.log().lines().any(|line| line.contains(&uid_text(&uid)) && line.contains("requestedAt")));
+    world.assert_unharmed().await;
+}
