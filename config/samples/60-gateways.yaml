@@ -15,7 +15,7 @@ spec:
   - name: backend
   enrollment:
     methods: [Anonymous]
-  customCapabilities:         # see docs/tasks/talk-to-an-agent.md
+  customCapabilities:         # needs --sink-hosts; see docs/tasks/talk-to-an-agent.md
   - capability: io.opentelemetry.discovery
     sink:
       url: http://discovery.telemetry.svc/events

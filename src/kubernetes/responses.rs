@@ -146,7 +146,9 @@ struct Pruned<'a> {
 impl<'a> Pruned<'a> {
     fn of(mut fields: Fields<'a>) -> serde_json::Result<Self> {
         let object: Option<Fields<'a>> = take(&mut fields, "object")?;
-        let items: Option<Vec<Fields<'a>>> = take(&mut fields, "items")?;
+        // An empty list of metadata has `"items": null`.
+        let items: Option<Option<Vec<Fields<'a>>>> = take(&mut fields, "items")?;
+        let items = items.map(Option::unwrap_or_default);
         let object = object.map(Self::of_object).transpose()?.map(Box::new);
         let items = items.map(|items| items.into_iter().map(Self::of_object).collect()).transpose()?;
         Ok(Self { object, items, ..Self::of_object(fields)? })
@@ -162,7 +164,7 @@ impl<'a> Pruned<'a> {
 }
 
 fn take<'a, T: serde::Deserialize<'a>>(fields: &mut Fields<'a>, name: &str) -> serde_json::Result<Option<T>> {
-    fields.remove(name).map_or(Ok(None), |value| serde_json::from_str(value.get()))
+    fields.remove(name).map(|value| serde_json::from_str(value.get())).transpose()
 }
 
 #[cfg(test)]
@@ -192,6 +194,7 @@ mod tests {
             let result: Value = serde_json::from_slice(&prune(form(&object).to_string().into())).unwrap();
             assert_eq!(result, form(&pruned));
         }
+        assert_eq!(prune(r#"{"items":null}"#.into()), r#"{"items":[]}"#);
         assert_eq!(prune("404 page not found".into()), "404 page not found");
     }
 

@@ -165,6 +165,13 @@ pub(crate) fn supervisor_config(fleet: &AgentFleet) -> Result<Value> {
 
 pub(crate) fn manifests(fleet: &AgentFleet, config: &Value) -> Result<Vec<Value>> {
     let name = format!("{}-collector", fleet.name_any());
+    let (listed, namespace) = (&fleet.spec.enrollment.service_accounts, fleet.namespace().unwrap_or_default());
+    if !listed.iter().any(|account| account.namespace == namespace && account.name == name) {
+        let effect = if listed.is_empty() { "every pod of the namespace can" } else { "these collectors cannot" };
+        note(&format!(
+            "Add {{namespace: {namespace}, name: {name}}} to spec.enrollment.serviceAccounts. Until then, {effect} join."
+        ));
+    }
     let labels = json!({"app.kubernetes.io/name": "opamp-collector", "app.kubernetes.io/instance": fleet.name_any()});
     let (mut config_map, mut daemon_set) = (quick_start("ConfigMap")?, quick_start("DaemonSet")?);
     config_map["data"]["supervisor.yaml"] = json!(serde_saphyr::to_string(config)?);

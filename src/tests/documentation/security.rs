@@ -1,8 +1,8 @@
-//! Tests that `docs/security.md` names a test for each attack, and that these tests exist.
+//! Tests that `docs/security-appendix.md` names a test for each attack, and that these tests exist.
 
 use super::{names::all_tests, text_of};
 
-const PAGE: &str = "docs/security.md";
+const PAGE: &str = "docs/security-appendix.md";
 
 /// Minimum number of attacks. If there are fewer, the page has lost rows.
 const FEWEST_ATTACKS: usize = 40;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use opamp::messages::{AgentToServer, AgentToServerFlags};
+use opamp::messages::{AgentToServer, AgentToServerFlags, ComponentHealth};
 use serde_json::json;
 
 use super::{super::enrollment::access, OUT_WITHIN, SOON, TOKEN, World, report, try_both};
@@ -114,4 +114,26 @@ async fn defaults_allow_no_sink_and_no_cluster_issuer_and_name_no_fleet() {
     world.scenario.condition((Kind::Fleet, "edge"), ("Stalled", "True", "IssuerNotAllowed"), SOON).await;
 
     assert!(!world.operator.metrics().await.contains(&world.scenario.namespace));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn secret_of_an_earlier_revision_stays_redacted_after_a_restart() {
+    let mut world = World::begin("rotated-secret").await;
+    let config = remote_config("base").file("a", "password: {{ values.it }}").value_from_secret("it", "login", "value");
+    world.scenario.apply(&[config.templated().build()]);
+    for value in ["canary-one-123", "canary-two-456"] {
+        world.scenario.apply_secret("login", "value", value);
+        wait_for("agents get the value", SOON, async || {
+            let outcome = world.caller().bearer(TOKEN).says(&full_report(&new_uid(), "edge"), BOTH[0]).await;
+            if format!("{outcome:?}").contains(value) { Ok(()) } else { Err(outcome.word()) }
+        })
+        .await;
+    }
+    world.operator = world.operator.kill_and_restart().await;
+    world.served("after the restart").await;
+    let (uid, last_error) = (new_uid(), "cannot log in with canary-one-123".into());
+    let health = Some(ComponentHealth { last_error, ..ComponentHealth::default() });
+    world.caller().bearer(TOKEN).says(&AgentToServer { health, ..full_report(&uid, "edge") }, BOTH[0]).await;
+    world.settled(&uid).await;
+    assert_eq!(world.agent(&uid).await["status"]["health"]["lastError"], "cannot log in with [redacted]");
 }

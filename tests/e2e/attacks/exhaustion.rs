@@ -164,7 +164,7 @@ async fn objects_that_cannot_be_decoded_fail_alone() {
         kubectl(&["patch", object, "--type=json", "-p", &late_field.to_string()]);
     }
     scenario.apply(&[json!({"apiVersion": "opamp.dev/v1alpha1", "kind": "Agent", "metadata": {"name": uid_text(&uid)}, "spec": {"access": "Approved"}})]);
-    let late_status = json!({"status": {"commands": {"restart": {"requestedAt": LATE, "incarnation": "1"}}}});
+    let late_status = json!({"status": {"restart": {"requestedAt": LATE, "incarnation": "1"}}});
     kubectl(&[
         "patch",
         "agent",
