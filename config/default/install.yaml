@@ -5625,12 +5625,12 @@ spec:
       + request.userInfo.username + ' is not one. See: kubectl auth can-i approve agents.opamp.dev -n ' + request.namespace
   # The label passes a revocation on to this Agent.
   - expression: >-
-      request.operation != 'UPDATE' ||
-      object.metadata.?labels[?'opamp.dev/predecessor'].orValue('') == oldObject.metadata.?labels[?'opamp.dev/predecessor'].orValue('') ||
+      (object == null ? '' : object.metadata.?labels[?'opamp.dev/predecessor'].orValue('')) ==
+      (oldObject == null ? '' : oldObject.metadata.?labels[?'opamp.dev/predecessor'].orValue('')) ||
       request.userInfo.username == 'system:serviceaccount:opamp-system:opamp-operator' ||
       variables.mayApprove
     reason: Forbidden
-    message: only holders of the verb approve on agents.opamp.dev may set, change or remove the label opamp.dev/predecessor
+    message: only holders of the verb approve on agents.opamp.dev may set, change or remove the label opamp.dev/predecessor, or delete an Agent that has it
 ---
 # Source: opamp-operator/templates/admission-policy.yaml
 # The operator can create Secrets. Without this policy, it could create a Secret that

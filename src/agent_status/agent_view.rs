@@ -110,8 +110,10 @@ pub enum FleetOfferView {
         /// The hash of the configuration. `None` if the revision has no configuration for this agent.
         remote_config: Option<OfferHash>,
     },
-    /// Nothing: a template fails for the agent's attributes. The agent keeps its configuration.
-    TemplateFailed {
+    /// Nothing: a template fails for the agent's attributes, or the offer does not fit into memory. The agent keeps its configuration.
+    NotRendered {
+        /// `TemplateFailed` or `OfferOverBudget`.
+        reason: AgentReason,
         /// The revision that contains the template.
         revision: RevisionView,
         /// Where the template fails, and why.
@@ -125,7 +127,7 @@ impl FleetOfferView {
     pub fn revision(&self) -> Option<&RevisionView> {
         match self {
             Self::NoRevision => None,
-            Self::Offer { revision, .. } | Self::TemplateFailed { revision, .. } => Some(revision),
+            Self::Offer { revision, .. } | Self::NotRendered { revision, .. } => Some(revision),
         }
     }
 }

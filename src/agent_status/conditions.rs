@@ -144,7 +144,7 @@ fn config_applied(view: &AgentView, record: &AgentRecord) -> (AgentReason, Strin
         FleetOfferView::NoRevision => {
             (AgentReason::NoRevision, format!("fleet {name} has no revision yet; see its conditions"))
         }
-        FleetOfferView::TemplateFailed { message, .. } => (AgentReason::TemplateFailed, message.clone()),
+        FleetOfferView::NotRendered { reason, message, .. } => (*reason, message.clone()),
         FleetOfferView::Offer { remote_config: None, .. } => (AgentReason::NothingToApply, String::new()),
         FleetOfferView::Offer { remote_config: Some(offered), .. } => {
             let result = offer_result(record, offered.as_bytes());
@@ -220,7 +220,11 @@ mod tests {
     #[test]
     fn config_applied_reason_depends_on_acceptance_fleet_and_capabilities() {
         let offer = |remote_config| given(FleetOfferView::Offer { revision: revision(), remote_config });
-        let failing = given(FleetOfferView::TemplateFailed { revision: revision(), message: "no host.name".into() });
+        let failing = given(FleetOfferView::NotRendered {
+            reason: AgentReason::TemplateFailed,
+            revision: revision(),
+            message: "no host.name".into(),
+        });
         let able = view().record;
         let unable = AgentRecord { capabilities: capabilities(&[Capability::ReportsStatus]), ..able.clone() };
         for (assignment, record, expected) in [

@@ -134,7 +134,10 @@ impl WatchedSecrets {
         let mut open = std::mem::take(&mut self.ca_watches);
         self.cas.retain(|key, _| open.contains_key(key) && wanted.contains(key));
         for key in wanted {
-            self.ca_watches.insert(key.clone(), open.remove(&key).unwrap_or_else(|| watches.watch_object(&key)));
+            self.ca_watches.insert(
+                key.clone(),
+                open.remove(&key).unwrap_or_else(|| watches.watch_object(&key, Kept::Content("client CAs"))),
+            );
         }
         let why = format!("the limit of {MAX_CA_SECRETS} Secrets with CA certificates is reached");
         self.cas.extend(left_out.into_iter().map(|key| (key, Err(why.clone()))));

@@ -207,7 +207,7 @@ impl AgentAssignment {
         let Some(Assignment::Matched(fleet, outcome)) = self.assignment.as_deref() else { return None };
         match outcome {
             AssignmentOutcome::Offered { epoch, connection, .. }
-            | AssignmentOutcome::TemplateFailed { epoch, connection, .. }
+            | AssignmentOutcome::NotRendered { epoch, connection, .. }
             | AssignmentOutcome::Withheld { epoch, connection, .. } => Some((fleet, *epoch, connection.as_ref())),
             AssignmentOutcome::NoRevision | AssignmentOutcome::NotLoaded => None,
         }
@@ -298,7 +298,7 @@ fn urgency(previous: Option<&Assignment>, next: &Assignment) -> Option<Urgency> 
         return None;
     }
     let offer = offered(next);
-    Some(if matches!(next, Assignment::Matched(_, AssignmentOutcome::TemplateFailed { .. })) {
+    Some(if matches!(next, Assignment::Matched(_, AssignmentOutcome::NotRendered { .. })) {
         Urgency::Failure
     } else if offer.is_some() && offer == previous.and_then(offered) {
         Urgency::Other
@@ -344,8 +344,8 @@ fn view(assignment: &Assignment) -> AssignmentView {
             revision: revision(hash, epoch),
             remote_config: offer.remote_config.as_ref().map(|config| config.hash),
         },
-        AssignmentOutcome::TemplateFailed { revision: hash, epoch, message, .. } => {
-            FleetOfferView::TemplateFailed { revision: revision(hash, epoch), message: message.clone() }
+        AssignmentOutcome::NotRendered { reason, revision: hash, epoch, message, .. } => {
+            FleetOfferView::NotRendered { reason: *reason, revision: revision(hash, epoch), message: message.clone() }
         }
     };
     AssignmentView::Matched(FleetView { name: fleet.name.clone(), offer })

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     api::{identity::Identity, secrets::CA_NAME},
-    kubernetes::{ObjectKey, WatchClient},
+    kubernetes::{Kept, ObjectKey, WatchClient},
 };
 
 /// The names of the watched ConfigMaps.
@@ -155,7 +155,9 @@ impl TrustStore {
 
     /// Watches the ConfigMaps in the operator's namespace until the future is dropped.
     pub async fn run(self, watches: WatchClient, namespace: String) {
-        let watch = |name| watches.watch_object(&ObjectKey::new(&namespace, name)).map(move |found| (name, found));
+        let watch = |name| {
+            watches.watch_object(&ObjectKey::new(&namespace, name), Kept::Summary).map(move |found| (name, found))
+        };
         let mut events = stream::select_all(OBJECTS.map(watch));
         while let Some((name, found)) = events.next().await {
             self.update(name, found.as_ref());

@@ -9,7 +9,7 @@ use std::{
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::{core::PartialObjectMeta, runtime::watcher::Event};
-use opamp::{InstanceUid, shares::ShareUsage, time::retry_delay};
+use opamp::{InstanceUid, time::retry_delay};
 
 use super::secret::{EffectiveConfigSecret, RedactedConfig, fleet_prefix};
 use crate::{
@@ -126,8 +126,9 @@ impl EffectiveConfigQueue {
             }
             let free = MAX_WAITING_BYTES.saturating_sub(self.waiting_bytes());
             let of_namespace = self.waiting.iter().filter(|(other, _)| other.namespace == key.namespace);
-            let share = ShareUsage { client: of_namespace.map(|(_, waiting)| waiting.config.size).sum(), namespace: 0 };
-            if config.size > free || !share.may_grow(free) {
+            let used: usize = of_namespace.map(|(_, waiting)| waiting.config.size).sum();
+            // A namespace leaves a tenth of what the others do not use.
+            if config.size > free || used >= 9 * free {
                 return SubmitResult::QueueFull;
             }
         }

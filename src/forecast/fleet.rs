@@ -153,7 +153,8 @@ fn compile_edit(
 }
 
 /// Lets the objects in the cluster stand in for the revisions that the user may not read, because they are Secrets.
-/// Returns those for which that may be wrong: all but an update revision that differs only by its placeholders.
+/// Returns the revisions to warn about. With content from Secrets, the plan cannot compute a hash to compare, so it
+/// assumes that the update revision matches, and does not warn about it.
 fn assume_unreadable(fleet: &AgentFleet, in_cluster: Option<RevisionHash>, known: &mut KnownRevisions) -> Vec<String> {
     let references = RevisionReferences::of(fleet.status.as_ref());
     let unreadable: BTreeSet<_> =

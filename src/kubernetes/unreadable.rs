@@ -155,13 +155,13 @@ pub(super) struct ObjectDecoder {
     kept: Kept,
     budget: MemoryBudget,
     objects: HashMap<ObjectKey, WatchedObject>,
-    /// The objects that the current list has not contained so far.
-    unlisted: HashSet<ObjectKey>,
+    /// The objects that the current list has not contained so far. `None` between lists.
+    unlisted: Option<HashSet<ObjectKey>>,
 }
 
 impl ObjectDecoder {
     pub(super) fn new(kept: Kept, budget: MemoryBudget) -> Self {
-        Self { kept, budget, objects: HashMap::new(), unlisted: HashSet::new() }
+        Self { kept, budget, objects: HashMap::new(), unlisted: None }
     }
 
     /// Decodes the object of an event. Calls `report` if the object has become unreadable.
@@ -175,11 +175,11 @@ impl ObjectDecoder {
     {
         match event {
             Event::Init => {
-                self.unlisted = self.objects.keys().cloned().collect();
+                self.unlisted = Some(self.objects.keys().cloned().collect());
                 Event::Init
             }
             Event::InitDone => {
-                for deleted in std::mem::take(&mut self.unlisted) {
+                for deleted in self.unlisted.take().unwrap_or_default() {
                     self.objects.remove(&deleted);
                 }
                 Event::InitDone
@@ -198,7 +198,9 @@ impl ObjectDecoder {
         K: Resource<DynamicType = ()> + DeserializeOwned,
     {
         let key = ObjectKey::of(&object);
-        self.unlisted.remove(&key);
+        if let Some(unlisted) = &mut self.unlisted {
+            unlisted.remove(&key);
+        }
         let new =
             || WatchedObject { reservation: self.kept.account(&self.budget, &key.namespace).empty(), fault: None };
         let mut watched = self.objects.remove(&key).unwrap_or_else(new);
@@ -223,6 +225,10 @@ impl ObjectDecoder {
 
     /// Returns whether an object that did not fit would fit now. No event will deliver it again.
     pub(super) fn has_room_again(&self) -> bool {
+        // The current list must end first. It may take long to reach the object.
+        if self.unlisted.is_some() {
+            return false;
+        }
         self.objects.values().any(|object| match object.fault {
             Some(Unreadable::OverBudget(bytes)) => bytes <= object.reservation.account().room(),
             Some(Unreadable::Field(_)) | None => false,

@@ -145,9 +145,10 @@ impl WatchClient {
     }
 
     /// Watches one object by name, so that no other object is read. Yields the object after each list and each change,
-    /// or `None` if it does not exist. An unreadable object is empty.
+    /// or `None` if it does not exist. An unreadable object is empty. The operator's own objects use [`Kept::Summary`],
+    /// so that no tenant can displace them.
     #[must_use]
-    pub fn watch_object<K: Watchable + Default>(&self, key: &ObjectKey) -> BoxStream<'static, Option<K>> {
+    pub fn watch_object<K: Watchable + Default>(&self, key: &ObjectKey, kept: Kept) -> BoxStream<'static, Option<K>> {
         let config = watch_config().fields(&format!("metadata.name={}", key.name));
         let mut listed = None;
         let state = move |event: Option<_>| {
@@ -160,7 +161,7 @@ impl WatchClient {
             }
             None
         };
-        self.watch(Some(&key.namespace), config, Kept::Content("single objects")).map(state).filter_map(ready).boxed()
+        self.watch(Some(&key.namespace), config, kept).map(state).filter_map(ready).boxed()
     }
 
     /// Watches all objects of a kind in scope, like [`Self::watch`]. Each event comes with its part of the scope, for

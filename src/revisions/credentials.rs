@@ -18,7 +18,10 @@ use std::{
 use bytes::Bytes;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{Resource, ResourceExt};
-use opamp::offers::OfferHash;
+use opamp::{
+    memory::{MemoryAccount, OverBudget, Reservation},
+    offers::OfferHash,
+};
 
 use super::{
     connection_settings::SourceReference,
@@ -85,13 +88,21 @@ impl fmt::Debug for Credential {
 }
 
 /// All stored credentials of a fleet.
-#[derive(Default, PartialEq)]
+#[derive(Default)]
 pub struct Credentials {
     owner: String,
     entries: BTreeMap<String, Credential>,
     /// The patterns of `redactor`, the newest first.
     redacted: Vec<String>,
     redactor: SecretRedactor,
+    /// Sessions keep previous credentials, so the credentials themselves hold what they cost.
+    reservation: Option<Reservation>,
+}
+
+impl PartialEq for Credentials {
+    fn eq(&self, other: &Self) -> bool {
+        self.owner == other.owner && self.redacted == other.redacted && self.has_same_content(other)
+    }
 }
 
 impl fmt::Debug for Credentials {
@@ -139,7 +150,7 @@ impl Credentials {
         redacted.retain(|text| text.len() >= MIN_SECRET_BYTES);
         redacted.shrink_to_fit();
         let redactor = SecretRedactor::of_patterns(redacted.iter().map(String::as_str));
-        Self { owner, entries, redacted, redactor }
+        Self { owner, entries, redacted, redactor, reservation: None }
     }
 
     /// Adds further texts to redact, as many as fit: those of the newest revision, then those that `previous` has.
@@ -158,6 +169,23 @@ impl Credentials {
             self.redacted.push(text.clone());
         }
         Self::from_parts(self.owner, self.entries, self.redacted)
+    }
+
+    /// Makes an account pay for the credentials while they exist. Those of a usual size are never refused, because
+    /// nothing would read them again.
+    pub fn paid_by(mut self, account: &MemoryAccount) -> Result<Self, OverBudget> {
+        const USUAL_BYTES: usize = 128 << 10;
+        const ENTRY_BYTES: usize = 192;
+        let values: usize = self.entries.values().map(|credential| ENTRY_BYTES + credential.value.len()).sum();
+        let texts: usize = self.redacted.iter().map(|text| 2 * size_of::<String>() + text.len()).sum();
+        let (bytes, mut reservation) = (values + texts + self.redactor.memory_bytes(), account.empty());
+        if bytes <= USUAL_BYTES {
+            reservation.record(bytes);
+        } else {
+            reservation.resize(bytes)?;
+        }
+        self.reservation = Some(reservation);
+        Ok(self)
     }
 
     /// Returns whether both have the same credentials and redact the same texts.

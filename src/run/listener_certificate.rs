@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use opamp_server::{ListenerMetrics, ServerCertificate};
 
-use crate::kubernetes::{ObjectKey, WatchClient};
+use crate::kubernetes::{Kept, ObjectKey, WatchClient};
 
 const CERTIFICATE: &str = "tls.crt";
 const KEY: &str = "tls.key";
@@ -32,7 +32,7 @@ impl ListenerCertificate {
 
     /// Watches the Secret forever. Reads no other Secret.
     pub async fn run(mut self, watches: WatchClient) {
-        let mut states = watches.watch_object(&self.secret);
+        let mut states = watches.watch_object(&self.secret, Kept::Summary);
         while let Some(secret) = states.next().await {
             self.update(secret, Timestamp::now());
         }

@@ -180,7 +180,7 @@ async fn kill_leader_at(step: &str, scenario: &Scenario, replicas: &mut Vec<Oper
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_waits_if_all_agents_are_offline_and_completes_if_30_percent_are() {
     let scenario = Scenario::begin("offline").await;
-    let operator = scenario.operator().await;
+    let operator = scenario.operator_with(&["--fleet-metrics"]).await;
     let steps = json!({"steps": [{"agents": 1, "soak": "Manual"}, {"agents": "50%"}, {"agents": "100%"}]});
     offer(&scenario, "version: first");
     scenario.apply(&[fleet("edge").offering(&["base"]).rolling_out(steps).build()]);

@@ -135,6 +135,7 @@ async fn only_users_with_the_approve_verb_can_change_agent_access() {
         cluster.patch(OPERATOR, 30, label).expect("the operator records predecessors");
         let removal = r#"{"metadata": {"labels": {"opamp.dev/predecessor": null}}}"#;
         assert_refused("escape a revocation", cluster.patch(EDITOR, 30, removal));
+        assert_refused("escape by deletion", cluster.delete(EDITOR, 30));
         cluster.patch(APPROVER, 30, removal).expect("an approver may remove the label");
         cluster.patch_status(EDITOR, 30, r#"{"status": {"fleet": "edge"}}"#).expect("another field");
     }

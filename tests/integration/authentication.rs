@@ -129,7 +129,7 @@ async fn accepts_service_account_tokens_only_for_the_right_audience() {
             cluster.kubectl(&["create", "token", "collector", "-n", namespace, &audience, "--duration=10m"], "");
         format!("Bearer {}", token.trim())
     };
-    let enrollment = json!({"serviceAccounts": [{"namespace": foreign, "name": "collector"}]});
+    let enrollment = json!({"serviceAccounts": [{"namespace": foreign, "name": "collector"}, {"namespace": home, "name": "collector"}]});
     let stop = CancellationToken::new();
     let authenticator = authenticator(&config, vec![fleet(home, &enrollment)], &stop).await;
     let for_home = format!("opamp.dev/{home}");

@@ -5,8 +5,8 @@ use std::io;
 use bytes::Bytes;
 use opamp::memory::{MemoryAccount, OverBudget, Reservation};
 
-/// A buffer of this size is part of what each connection pays. So a client that has used up its share can still send
-/// heartbeats and short reports.
+/// A buffer of this size is part of what each connection pays. So an open WebSocket can always carry heartbeats and
+/// short reports.
 pub const FREE_BYTES: usize = 1 << 10;
 
 /// Why a message cannot be stored.

@@ -18,12 +18,13 @@ use crate::shares::ShareKey;
 /// A namespace may take this percentage of what the other namespaces leave.
 const NAMESPACE_PERCENT: usize = 85;
 
-/// A client may keep this percentage of what the other clients leave of its namespace's share.
-const CLIENT_PERCENT: usize = 80;
+/// A client may keep this percentage of what the other clients leave of its namespace's share. With a lower one, a
+/// greedy tenant could stop a client from growing that has much less than the tenant.
+const CLIENT_PERCENT: usize = 95;
 
 /// With its messages in transit, a client may take this percentage. So the agents of a client that has used up its
 /// share can still report.
-const CLIENT_PERCENT_IN_TRANSIT: usize = 88;
+const CLIENT_PERCENT_IN_TRANSIT: usize = 99;
 
 /// Error returned when memory is not granted. The text is for users, and names nothing of other tenants.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
@@ -237,6 +238,8 @@ impl Drop for Reservation {
 
 /// Returns an upper bound of the memory that JSON needs once it is decoded into types, in bytes. Each text is an
 /// allocation, and each object may be a node of a map.
+///
+/// A reader that parses one of its strings further must pay for the result.
 #[must_use]
 pub fn decoded_json_bytes(json: &[u8]) -> usize {
     let overhead = |byte: &u8| match byte {
@@ -278,10 +281,10 @@ mod tests {
     fn one_client_may_use_most_of_an_idle_budget() {
         let budget = MemoryBudget::new(LIMIT);
         let token = account(&budget, "shop", "token");
-        // 80 % of 85 %.
-        let _all = token.reserve(680_000).unwrap();
+        // 95 % of 85 %.
+        let _all = token.reserve(807_500).unwrap();
         assert_eq!(token.reserve(1).unwrap_err(), OverBudget);
-        assert_eq!((budget.used(), budget.refusals()), (680_000, 1));
+        assert_eq!((budget.used(), budget.refusals()), (807_500, 1));
     }
 
     #[test]
@@ -289,15 +292,24 @@ mod tests {
         let budget = MemoryBudget::new(LIMIT);
         let token = account(&budget, "shop", "token");
         let _all = take_all(&token);
-        assert_eq!(account(&budget, "shop", "other token").room(), (850_000 - 680_000) * 80 / 100);
-        assert!(token.reserve_in_transit(850_000 * 8 / 100).is_ok());
+        assert_eq!(account(&budget, "shop", "other token").room(), (850_000 - 807_500) / 100 * 95);
+        assert!(token.reserve_in_transit(850_000 * 4 / 100).is_ok());
     }
 
     #[test]
     fn namespace_with_any_number_of_clients_leaves_room_for_other_namespaces() {
         let budget = MemoryBudget::new(LIMIT);
         let _all: Vec<_> = (0..100).map(|client| take_all(&account(&budget, "shop", &client.to_string()))).collect();
-        assert!(account(&budget, "bank", "token").room() >= (LIMIT - 850_000) * 68 / 100);
+        assert!(account(&budget, "bank", "token").room() >= (LIMIT - 850_000) * 80 / 100);
+    }
+
+    #[test]
+    fn client_with_a_third_of_the_budget_can_grow_beside_a_greedy_tenant() {
+        let budget = MemoryBudget::new(LIMIT);
+        let honest = account(&budget, "bank", "token");
+        let _third = honest.reserve(LIMIT / 3).unwrap();
+        let _all: Vec<_> = (0..100).map(|client| take_all(&account(&budget, "shop", &client.to_string()))).collect();
+        assert!(honest.room() > LIMIT / 100, "{}", honest.room());
     }
 
     #[test]

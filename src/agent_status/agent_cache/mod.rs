@@ -20,7 +20,7 @@ use tokio::sync::{broadcast, watch};
 
 use self::lineage::Lineage;
 use super::{
-    agent_summary::{AgentSummary, Interner, ObservedAgent, instance_uid_from_name, summarise},
+    agent_summary::{AgentSummary, InternedAttributes, Interner, ObservedAgent, instance_uid_from_name, summarise},
     deleted_revoked_agents::DeletedRevokedAgents,
 };
 use crate::{
@@ -231,7 +231,10 @@ impl CachedAgents {
     }
 
     fn apply(&mut self, part: &WatchNamespace, event: Event<ObservedAgent>) -> Vec<AgentChange> {
-        let changes = self.agents.apply(part, event, |agent| summarise(agent, &mut self.interner).map(Arc::new));
+        let changes = self.agents.apply(part, event, |agent| {
+            let summary = summarise(agent, &mut self.interner)?;
+            Some(Arc::new(within_share(summary, &self.budget)))
+        });
         let changes = changes.into_iter().map(|change| {
             let (before, after) = (change.previous, self.agents.get(&change.key).cloned());
             before.iter().for_each(|agent| self.count(agent, -1));
@@ -264,15 +267,30 @@ impl CachedAgents {
     /// Makes the agent's client pay for an object, or returns the memory. The cache cannot refuse an object, because it
     /// may contain a denial. A client whose objects use up its share gets no new sessions, and so no new objects.
     fn charge(&mut self, agent: &AgentSummary, change: isize) {
-        let identity = agent.identity.as_deref().and_then(Identity::parse);
-        let namespace = identity.as_ref().map_or(Some(&*agent.namespace), Identity::namespace);
-        let key = ShareKey::of(agent.client_key.as_deref().unwrap_or("agents"), namespace);
+        let key = share_key(agent);
         let reservation = self.reservations.entry(key).or_insert_with(|| self.budget.account(key).empty());
         reservation.record(reservation.bytes().saturating_add_signed(change * agent.memory_bytes().cast_signed()));
         if reservation.bytes() == 0 {
             self.reservations.remove(&key);
         }
     }
+}
+
+fn share_key(agent: &AgentSummary) -> ShareKey {
+    let identity = agent.identity.as_deref().and_then(Identity::parse);
+    let namespace = identity.as_ref().map_or(Some(&*agent.namespace), Identity::namespace);
+    ShareKey::of(agent.client_key.as_deref().unwrap_or("agents"), namespace)
+}
+
+/// Drops unusually large attributes if the agent's client has no memory left. Objects arrive after their sessions
+/// were granted, and also from other replicas, so they would otherwise use up the memory of all other clients.
+fn within_share(agent: AgentSummary, budget: &MemoryBudget) -> AgentSummary {
+    const USUAL_BYTES: usize = 3 << 10;
+    let bytes = agent.attributes.memory_bytes();
+    if bytes <= USUAL_BYTES || bytes <= budget.account(share_key(&agent)).room() {
+        return agent;
+    }
+    AgentSummary { attributes: InternedAttributes::default(), ..agent }
 }
 
 #[cfg(test)]

@@ -212,3 +212,16 @@ fn cycle_of_predecessors_does_not_stop_the_cache() {
     let cache = AgentCache::with_agents([descendant(1, "shop", 2, Some("Revoked")), descendant(2, "shop", 1, None)]);
     assert_eq!(revoked_numbers(&cache), [1, 2]);
 }
+
+#[test]
+fn large_objects_of_one_namespace_leave_memory_for_the_others() {
+    let mut agents = in_all_namespaces();
+    agents.budget = MemoryBudget::new(4 << 20);
+    let attributes: Value = (0..64).map(|number| (format!("{number:0256}"), "v".repeat(256))).collect();
+    let status = json!({"attributes": {"nonIdentifying": attributes}});
+    for _ in 0..200 {
+        agents.apply(&None, Event::Apply(observed(&InstanceUid::generate().to_string(), "shop", &status)));
+    }
+    assert_eq!(agents.agents.iter().len(), 200);
+    assert!((3 << 20..4 << 20).contains(&agents.budget.used()), "{}", agents.budget.used());
+}

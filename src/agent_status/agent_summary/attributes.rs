@@ -8,7 +8,7 @@ use super::interner::Interner;
 use crate::api::agent::AttributesStatus;
 
 /// The attributes of an agent. It shares all keys and most values with other agents.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct InternedAttributes {
     /// Keys and values. The identifying attributes come first.
     pairs: Arc<[[Arc<str>; 2]]>,
@@ -32,7 +32,7 @@ impl InternedAttributes {
     }
 
     /// Returns the memory of the attributes if no other agent shares them, in bytes.
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(in crate::agent_status) fn memory_bytes(&self) -> usize {
         const BYTES_PER_TEXT: usize = 64;
         self.pairs.iter().flatten().map(|text| BYTES_PER_TEXT + text.len()).sum()
     }

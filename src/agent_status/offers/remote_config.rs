@@ -27,7 +27,7 @@ pub(super) const RULES: StatusRules = StatusRules {
     },
     texts: &[],
     refusals: &[AgentReason::ConfigFailed, AgentReason::TemplateFailed, AgentReason::ComponentMissing],
-    unfinished: &[AgentReason::Applying, AgentReason::NoRevision],
+    unfinished: &[AgentReason::Applying, AgentReason::NoRevision, AgentReason::OfferOverBudget],
     prerequisite: None,
     count: |_, _| {},
 };
@@ -37,7 +37,7 @@ fn remote_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus)
     let offered = match view.fleet().map(|fleet| &fleet.offer) {
         Some(FleetOfferView::Offer { remote_config, .. }) => remote_config.map(|hash| hash.to_string()),
         // The agent keeps its configuration.
-        Some(FleetOfferView::NoRevision | FleetOfferView::TemplateFailed { .. }) | None => previous.offered,
+        Some(FleetOfferView::NoRevision | FleetOfferView::NotRendered { .. }) | None => previous.offered,
     };
     let report = record.offers[OfferKind::RemoteConfig].report.as_deref();
     let status = AgentRemoteConfig {

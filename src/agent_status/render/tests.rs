@@ -21,6 +21,7 @@ use crate::{
     api::{
         agent::{CertificateStatus, NotStored},
         condition::find,
+        reasons::AgentReason,
     },
 };
 
@@ -218,7 +219,14 @@ fn status_keeps_the_previous_offer_until_the_fleet_has_a_new_one() {
     let mut view = view();
     for (remaining, expected) in [
         (FleetOfferView::NoRevision, offered(&before)),
-        (FleetOfferView::TemplateFailed { revision: revision(), message: "x".into() }, offered(&before)),
+        (
+            FleetOfferView::NotRendered {
+                reason: AgentReason::TemplateFailed,
+                revision: revision(),
+                message: "x".into(),
+            },
+            offered(&before),
+        ),
         (FleetOfferView::Offer { revision: revision(), remote_config: None }, None),
     ] {
         view.assignment = given(remaining);

@@ -355,6 +355,10 @@ agent_reasons! {
         /// A template failed for this agent's attributes. The agent keeps its
         /// configuration; other members are not affected.
         TemplateFailed is ConfigApplied False => "Correct the template, or make the agent report the attribute in the message.",
+        /// The agent's offer does not fit into its credential's share of the
+        /// operator's memory. The operator tries again every 30 s. A rollout
+        /// waits for the agent until its deadline.
+        OfferOverBudget is ConfigApplied False => "Make the files smaller or the same for all agents, or raise the memory limit of the operator.",
         /// The configuration needs a component that the agent does not have.
         /// The operator does not send it, and the agent keeps its configuration.
         ComponentMissing is ConfigApplied False => "Correct the name of the component, or install a collector that contains it.",

@@ -53,7 +53,7 @@ async fn large_reports_of_one_token_are_refused_with_a_reason_while_others_are_s
     let (refusal, kept) = cost::kept_memory(fill);
     assert!(refusal.expect("a refusal").error_message.contains("share of the operator's memory"));
     let paid = replica.bridge.settings.memory.used();
-    assert!(kept <= paid && paid < MEMORY * 3 / 4, "keeps {kept} bytes, pays for {paid}");
+    assert!(kept <= paid && paid < MEMORY * 85 / 100, "keeps {kept} bytes, pays for {paid}");
     assert_eq!(early_socket.send_one(&early.heartbeat()).error_response, None, "its other agents stay connected");
     assert!(Agent::new().join(&replica.open_by(&principal("token:bank/edge"))).is_some());
 }
@@ -79,6 +79,7 @@ async fn offer_that_does_not_fit_is_named_in_the_status_and_sent_once_there_is_r
     replica.settled().await;
     let status = serde_json::to_string(&replica.status(agent.uid)).unwrap();
     assert!(status.contains("share of the operator's memory"), "{status}");
+    assert!(status.contains("OfferOverBudget"), "{status}");
     drop(other_agents);
     advance(Duration::from_secs(31)).await;
     assert!(socket.due().iter().find_map(offered).is_some());

@@ -31,7 +31,7 @@ use crate::{
         certificate_context::{CertificateContext, SigningCa},
         keyed_controller,
     },
-    kubernetes::{ApiRequests, ObjectKey, RateLimits, RequestError},
+    kubernetes::{ApiRequests, Kept, ObjectKey, RateLimits, RequestError},
 };
 
 /// The limit of writes. Revocations that arrive faster share one write of the list.
@@ -63,8 +63,8 @@ pub(in crate::controllers) async fn run(context: &CertificateContext) {
     context.crl_update_requested.send_replace(false);
     let key = |name| ObjectKey::new(&context.namespace, name);
     let triggers = stream::select_all([
-        context.watches.watch_object::<Secret>(&key(CA_NAME)).map(drop).boxed(),
-        context.watches.watch_object::<Secret>(&key(SERVER_SECRET_NAME)).map(drop).boxed(),
+        context.watches.watch_object::<Secret>(&key(CA_NAME), Kept::Summary).map(drop).boxed(),
+        context.watches.watch_object::<Secret>(&key(SERVER_SECRET_NAME), Kept::Summary).map(drop).boxed(),
         // The trust store watches the ConfigMaps.
         WatchStream::new(context.trust.subscribe_to_changes()).map(drop).boxed(),
         WatchStream::new(context.named_cas.clone()).map(drop).boxed(),

@@ -9,7 +9,10 @@ use super::{
     offers::remote_config::{AgentFiles, LoadedRevision, OfferError},
     partition::Threshold,
 };
-use crate::{fleets::offers::connection_settings::MemberConnectionSettings, revisions::revision::RevisionHash};
+use crate::{
+    api::reasons::AgentReason, fleets::offers::connection_settings::MemberConnectionSettings,
+    revisions::revision::RevisionHash,
+};
 
 /// An immutable snapshot of all fleets. A newer snapshot replaces it as a whole.
 #[derive(Debug, Default)]
@@ -76,8 +79,10 @@ pub enum AssignmentOutcome {
         /// The connection settings. `None` leaves the agent's connection unchanged.
         connection: Option<MemberConnectionSettings>,
     },
-    /// A template fails for the agent's attributes. The agent keeps its current configuration.
-    TemplateFailed {
+    /// A template fails for the agent's attributes, or the offer does not fit into memory. The agent keeps its current configuration.
+    NotRendered {
+        /// `TemplateFailed` or `OfferOverBudget`.
+        reason: AgentReason,
         /// The hash of the revision.
         revision: RevisionHash,
         /// The fleet's epoch when it assigned the revision.
@@ -221,9 +226,20 @@ impl FleetSnapshot {
                 offer: Offer { remote_config, ..Offer::default() },
                 connection,
             },
-            Err(error @ (OfferError::Template(_) | OfferError::OverBudget(_))) => {
-                AssignmentOutcome::TemplateFailed { revision, epoch, message: error.to_string(), connection }
-            }
+            Err(error @ OfferError::Template(_)) => AssignmentOutcome::NotRendered {
+                reason: AgentReason::TemplateFailed,
+                revision,
+                epoch,
+                message: error.to_string(),
+                connection,
+            },
+            Err(error @ OfferError::OverBudget(_)) => AssignmentOutcome::NotRendered {
+                reason: AgentReason::OfferOverBudget,
+                revision,
+                epoch,
+                message: error.to_string(),
+                connection,
+            },
             Err(error @ (OfferError::FileNameClash(_) | OfferError::SecretsNeedTls(_))) => {
                 AssignmentOutcome::Withheld { revision, epoch, message: error.to_string(), connection }
             }

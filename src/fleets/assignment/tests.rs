@@ -233,7 +233,7 @@ fn remote_config_errors_do_not_block_connection_settings() {
             Assignment::Matched(
                 _,
                 AssignmentOutcome::Offered { connection, .. }
-                | AssignmentOutcome::TemplateFailed { connection, .. }
+                | AssignmentOutcome::NotRendered { connection, .. }
                 | AssignmentOutcome::Withheld { connection, .. },
             ) => connection.unwrap(),
             other => panic!("{case}: {other:?}"),
@@ -251,7 +251,7 @@ fn assignment_reports_why_no_remote_config_is_offered() {
     assert!(matches!(outcome(Offering::NotLoaded), AssignmentOutcome::NotLoaded));
     assert!(matches!(
         outcome(offering(Some(&failing), None, Threshold::All)),
-        AssignmentOutcome::TemplateFailed { epoch: 7, .. }
+        AssignmentOutcome::NotRendered { epoch: 7, .. }
     ));
     assert!(matches!(
         outcome(offering(Some(&secret), None, Threshold::All)),

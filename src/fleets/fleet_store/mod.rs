@@ -9,6 +9,8 @@ use std::{
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::{core::DeserializeGuard, runtime::watcher::Event};
+use opamp::{memory::MemoryBudget, shares::ShareKey};
+use opamp_server::work::without_stalling;
 
 use super::{
     fleet::{FleetEntry, Offering, RevisionReferences, Revisions},
@@ -60,6 +62,7 @@ pub struct FleetStore {
     fleets: ObjectCache<StoredFleet>,
     /// Credentials, by the Secrets that hold them.
     credentials: ObjectCache<Arc<Credentials>>,
+    budget: MemoryBudget,
     changed: bool,
 }
 
@@ -74,10 +77,11 @@ struct StoredFleet {
 impl FleetStore {
     /// Creates an empty store for watches over these parts of the scope.
     #[must_use]
-    pub fn new(parts: &[WatchNamespace]) -> Self {
+    pub fn new(parts: &[WatchNamespace], budget: MemoryBudget) -> Self {
         Self {
             fleets: ObjectCache::new(parts.iter().cloned()),
             credentials: ObjectCache::new(parts.iter().cloned()),
+            budget,
             changed: false,
         }
     }
@@ -92,7 +96,7 @@ impl FleetStore {
     /// last known credentials. To withdraw credentials, the leader removes them from the Secret, and it keeps the
     /// Secret as long as any revision refers to credentials.
     pub fn apply_credentials(&mut self, part: &WatchNamespace, event: Event<Secret>) {
-        for change in self.credentials.apply(part, event, |secret| parse_credentials(&secret)) {
+        for change in self.credentials.apply(part, event, |secret| parse_credentials(&secret, &self.budget)) {
             let uses_secret = |(key, stored): &(&ObjectKey, &StoredFleet)| {
                 key.namespace == change.key.namespace && credentials_secret_name(&stored.entry.uid) == change.key.name
             };
@@ -247,14 +251,19 @@ impl StoredFleet {
     }
 }
 
-/// Reads the credentials in a Secret. If it is invalid, logs a warning and returns `None`, so that the previous
-/// credentials stay in use.
-fn parse_credentials(secret: &Secret) -> Option<Arc<Credentials>> {
-    let credentials = Credentials::from_secret(secret);
-    if credentials.is_none() {
-        tracing::warn!(secret = %ObjectKey::of(secret), "no AgentFleet owns the Secret; keeping the previous credentials");
-    }
-    credentials.map(Arc::new)
+/// Reads the credentials in a Secret. If it is invalid or too large, logs a warning and returns `None`, so that the
+/// previous credentials stay in use.
+fn parse_credentials(secret: &Secret, budget: &MemoryBudget) -> Option<Arc<Credentials>> {
+    let key = ObjectKey::of(secret);
+    let bytes = secret.data.iter().flatten().map(|(_, value)| value.0.len()).sum();
+    let Some(credentials) = without_stalling(bytes, || Credentials::from_secret(secret)) else {
+        tracing::warn!(secret = %key, "no AgentFleet owns the Secret; keeping the previous credentials");
+        return None;
+    };
+    let paid = credentials.paid_by(&budget.account(ShareKey::of("credentials", Some(&key.namespace))));
+    paid.inspect_err(|error| tracing::warn!(secret = %key, %error, "keeping the previous credentials"))
+        .ok()
+        .map(Arc::new)
 }
 
 /// Parses a resource version. Versions of the same object are increasing numbers, which Kubernetes guarantees since

@@ -59,7 +59,7 @@ fn served(store: &FleetStore) -> Option<(RevisionHash, i64)> {
 
 #[test]
 fn fleet_store_requests_a_missing_revision_then_serves_it() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(1, &offering("one", 1)))));
     let missing = store.missing();
     let secret = missing.first().unwrap();
@@ -74,7 +74,7 @@ fn fleet_store_requests_a_missing_revision_then_serves_it() {
 
 #[test]
 fn serves_the_previous_revision_until_the_next_is_loaded() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(1, &offering("one", 1)))));
     insert(&mut store, "one").unwrap();
     store.apply(&None, Event::Apply(guard(fleet(2, &offering("two", 2)))));
@@ -87,7 +87,7 @@ fn serves_the_previous_revision_until_the_next_is_loaded() {
 
 #[test]
 fn changed_priority_applies_before_the_next_revision_is_loaded() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(1, &offering("one", 1)))));
     insert(&mut store, "one").unwrap();
     let mut changed = fleet(2, &offering("two", 2));
@@ -101,7 +101,7 @@ fn changed_priority_applies_before_the_next_revision_is_loaded() {
 
 #[test]
 fn ignores_changed_agent_counts_in_the_fleet_status() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(1, &offering("one", 1)))));
     insert(&mut store, "one").unwrap();
     store.take_changes();
@@ -113,7 +113,7 @@ fn ignores_changed_agent_counts_in_the_fleet_status() {
 
 #[test]
 fn rejects_a_revision_with_an_unexpected_hash() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     let mut status = offering("one", 1);
     let forged = format!("{}{}", short("one"), "0".repeat(54));
     status["revisions"] = json!([{"hash": forged, "createdAt": "2026-01-01T00:00:00Z", "outcome": "Completed"}]);
@@ -127,7 +127,7 @@ fn rejects_a_revision_with_an_unexpected_hash() {
 #[test]
 fn new_list_removes_missing_fleets_only_in_its_watch_scope() {
     let (telemetry, shop) = (Some("telemetry".to_owned()), Some("shop".to_owned()));
-    let mut store = FleetStore::new(&[telemetry.clone(), shop.clone()]);
+    let mut store = FleetStore::new(&[telemetry.clone(), shop.clone()], MemoryBudget::unlimited());
     let mut elsewhere = fleet(1, &json!(null));
     elsewhere.metadata.namespace = Some("shop".into());
     store.apply(&telemetry, Event::Apply(guard(fleet(1, &json!(null)))));
@@ -143,7 +143,7 @@ fn new_list_removes_missing_fleets_only_in_its_watch_scope() {
 
 #[test]
 fn recreated_fleet_does_not_inherit_revisions() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(1, &offering("one", 1)))));
     insert(&mut store, "one").unwrap();
     let mut recreated = fleet(2, &json!(null));
@@ -154,7 +154,7 @@ fn recreated_fleet_does_not_inherit_revisions() {
 
 #[test]
 fn invalid_agent_fleet_keeps_the_last_valid_state() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(1, &offering("one", 1)))));
     insert(&mut store, "one").unwrap();
     let unreadable: GuardedFleet = serde_json::from_value(json!({
@@ -170,7 +170,7 @@ fn invalid_agent_fleet_keeps_the_last_valid_state() {
 
 #[test]
 fn rollout_of_a_newer_version_offers_the_current_revision() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     let record =
         json!({"hash": loaded("two").hash().to_string(), "createdAt": "2026-01-01T00:00:00Z", "outcome": "New"});
     let status = json!({"currentRevision": short("one"), "updateRevision": short("two"), "revisions": [record],
@@ -184,7 +184,7 @@ fn rollout_of_a_newer_version_offers_the_current_revision() {
 
 #[test]
 fn refresh_ignores_an_older_resource_version() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(5, &offering("one", 1)))));
     insert(&mut store, "one").unwrap();
     store.refresh(fleet(4, &json!(null)));
@@ -195,7 +195,7 @@ fn refresh_ignores_an_older_resource_version() {
 
 #[test]
 fn delayed_watch_does_not_undo_a_refresh() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(4, &json!(null)))));
     store.refresh(fleet(6, &offering("one", 1)));
     insert(&mut store, "one").unwrap();
@@ -224,7 +224,7 @@ fn token(store: &FleetStore) -> Option<String> {
 #[test]
 fn fleet_gets_its_credentials_in_any_event_order() {
     for fleet_first in [Some(()), None] {
-        let mut store = FleetStore::new(&[None]);
+        let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
         if fleet_first.is_some() {
             store.apply(&None, Event::Apply(guard(fleet(1, &json!(null)))));
             store.take_changes();
@@ -238,7 +238,7 @@ fn fleet_gets_its_credentials_in_any_event_order() {
 
 #[test]
 fn detects_rotated_credentials_and_ignores_equal_ones() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(1, &json!(null)))));
     store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 1, "one")));
     store.take_changes();
@@ -250,7 +250,7 @@ fn detects_rotated_credentials_and_ignores_equal_ones() {
 
 #[test]
 fn deleted_or_invalid_credentials_secret_keeps_the_previous_values() {
-    let mut store = FleetStore::new(&[None]);
+    let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(1, &json!(null)))));
     store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 1, "one")));
     let mut ownerless = credentials_of("uid-1", 2, "two");
@@ -265,4 +265,19 @@ fn deleted_or_invalid_credentials_secret_keeps_the_previous_values() {
     other.metadata.owner_references.as_mut().unwrap()[0].uid = "uid-1-of-another".into();
     store.apply_credentials(&None, Event::Apply(other));
     assert_eq!(token(&store).as_deref(), Some("one"), "another fleet's");
+}
+
+#[test]
+fn credentials_pay_for_their_texts_to_redact_while_they_exist() {
+    let texts: Vec<_> = (0..100_000).map(|number| format!("{number:06}")).collect();
+    let secret = serde_json::from_value(json!({
+  "metadata": {"namespace": "shop", "name": "a", "ownerReferences": [{"apiVersion": "opamp.dev/v1alpha1", "kind": "AgentFleet", "name": "edge", "uid": "1"}]},
+  "data": {"redacted.json": k8s_openapi::ByteString(json!(texts).to_string().into())},
+ })).unwrap();
+    let (budget, mut kept) = (MemoryBudget::unlimited(), None);
+    let allocated = allocation_counter::measure(|| kept = parse_credentials(&secret, &budget)).bytes_current;
+    assert!(budget.used() >= usize::try_from(allocated).unwrap(), "{} for {allocated}", budget.used());
+    drop(kept);
+    assert_eq!(budget.used(), 0);
+    assert_eq!(parse_credentials(&secret, &MemoryBudget::new(1 << 20)), None);
 }

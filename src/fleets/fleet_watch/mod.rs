@@ -206,7 +206,7 @@ impl FleetWatcher {
     #[must_use]
     pub fn new(watches: WatchClient, scope: Scope, policy: Policy, metrics: FleetMetrics) -> (Self, Arc<FleetCache>) {
         let (handle, refresh_requests) = FleetCache::new(policy);
-        let store = FleetStore::new(&scope.parts());
+        let store = FleetStore::new(&scope.parts(), watches.budget().clone());
         let fleets = Self {
             watches,
             scope,

@@ -179,6 +179,12 @@ async fn objects_that_cannot_be_decoded_fail_alone() {
     world.served("objects with late fields are still served").await;
     let outcome = world.caller().bearer(TOKEN).says(&full_report(&uid, "edge"), BOTH[0]).await;
     assert_eq!(outcome.word(), "error 2", "an unreadable Agent may contain a denial");
-    assert!(world.operator.log().lines().any(|line| line.contains(&uid_text(&uid)) && line.contains("requestedAt")));
+    assert!(
+        world
+            .operator
+            .log()
+            .lines()
+            .any(|line| line.contains(&uid_text(&uid)) && line.contains("cannot decode the field"))
+    );
     world.assert_unharmed().await;
 }

@@ -75,7 +75,7 @@ async fn unfinished_messages_do_not_delay_the_reports_of_other_clients() {
             let _ = attacker.0.write_all(&bytes[..bytes.len() - 1]).await;
             attackers.push(attacker);
         }
-        assert!((MEMORY / 2..MEMORY * 3 / 4).contains(&memory.used()), "{length} bytes: {}", memory.used());
+        assert!((MEMORY / 2..MEMORY * 85 / 100).contains(&memory.used()), "{length} bytes: {}", memory.used());
         let mut honest = Client(harness.connect("192.0.2.200:1".parse().unwrap()).await);
         assert_eq!(honest.post(&[], &vec![b'h'; 400_000]).await.status, 200, "{length} bytes");
         assert!(passed(start) < Duration::from_secs(1), "{length} bytes: {:?}", passed(start));

@@ -96,8 +96,8 @@ fn templates_of_one_agent_cannot_produce_more_than_one_mib() {
 #[test]
 fn offers_above_the_share_of_a_client_are_refused_until_others_are_dropped() {
     let revision = loaded(vec![jinja("a", &format!("# {{{{ agent.uid }}}} {}", "x".repeat(100_000)))]);
-    // The share is 680 kB.
-    let account = MemoryBudget::new(1_000_000).account(ShareKey::default());
+    // The share is 646 kB.
+    let account = MemoryBudget::new(800_000).account(ShareKey::default());
     let files = || revision.files(&InstanceUid::generate(), &Attributes::default(), SecretContent::Offered, &account);
     let mut kept: Vec<_> = iter::repeat_with(files).take(6).collect();
     assert!(kept.iter().all(|files| files.offer.is_ok()));
