@@ -23,8 +23,8 @@ const NAMESPACE_PERCENT: usize = 85;
 const CLIENT_PERCENT: usize = 95;
 
 /// With its messages in transit, a client may take this percentage. So the agents of a client that has used up its
-/// share can still report.
-const CLIENT_PERCENT_IN_TRANSIT: usize = 99;
+/// share can still report. The rest must hold a few large messages of the namespace's other clients.
+const CLIENT_PERCENT_IN_TRANSIT: usize = 97;
 
 /// Error returned when memory is not granted. The text is for users, and names nothing of other tenants.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
@@ -293,7 +293,7 @@ mod tests {
         let token = account(&budget, "shop", "token");
         let _all = take_all(&token);
         assert_eq!(account(&budget, "shop", "other token").room(), (850_000 - 807_500) / 100 * 95);
-        assert!(token.reserve_in_transit(850_000 * 4 / 100).is_ok());
+        assert!(token.reserve_in_transit(850_000 * 2 / 100).is_ok());
     }
 
     #[test]

@@ -64,8 +64,9 @@ async fn one_client_cannot_use_all_websocket_connections() {
 
 #[tokio::test(start_paused = true)]
 async fn unfinished_messages_do_not_delay_the_reports_of_other_clients() {
-    const MEMORY: usize = 16 << 20;
-    for (connections, length) in [(64, 512 << 10), (350, 100_000)] {
+    // The attacker must leave 3 % of 85 % of it: 855 kB.
+    const MEMORY: usize = 32 << 20;
+    for (connections, length) in [(128, 512 << 10), (700, 100_000)] {
         let limits = Limits { memory: MemoryBudget::new(MEMORY), message_bytes: 512 << 10, ..Limits::default() };
         let harness = Harness::new(limits);
         let (start, memory) = (Instant::now(), &harness.shared.limits.memory);
