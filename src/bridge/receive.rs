@@ -166,7 +166,7 @@ impl Bridge {
         let last_fleet = {
             let state = slot.lock();
             let is_same_client = state.principal().is_some_and(|it| it.identity == client.principal.identity);
-            state.assignment.known_secrets.clone().filter(|_| is_same_client)
+            if is_same_client { state.assignment.known_secrets.clone() } else { None }
         };
         let inputs = self.read_inputs(inbound.uid, client.connection.share, Vec::new());
         let secrets = KnownSecrets::new(&client.principal, last_fleet, &inputs);

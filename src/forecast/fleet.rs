@@ -137,8 +137,9 @@ fn compile_edit(
     }
     let has_placeholders = inputs.has_placeholders(fleet);
     // With placeholders, only the status knows the real hash of the objects in the cluster.
-    let real_hash = |hash: RevisionHash| {
-        stored_update(fleet).filter(|_| has_placeholders && Some(hash) == old_hash).unwrap_or_else(|| hash.to_string())
+    let real_hash = |hash: RevisionHash| match stored_update(fleet) {
+        Some(stored) if has_placeholders && Some(hash) == old_hash => stored,
+        _ => hash.to_string(),
     };
     let (mut wanted, mut faults) = match new {
         Ok(compiled) => (Some(real_hash(compiled.revision.hash())), credential_faults(&compiled, inputs)),

@@ -120,7 +120,8 @@ impl RevisionComparison {
         let (current_files, update_files) = (self.current.as_ref().map(files), files(&self.update));
         let current = &current_files.as_ref().map_or(Ok(None), |files| files.offer.clone());
         let update = &update_files.offer.clone();
-        self.last_files = current_files.into_iter().chain([update_files]).collect();
+        self.last_files = Vec::from_iter(current_files);
+        self.last_files.push(update_files);
         FilesComparison {
             attributes: agent.attributes.clone(),
             // Without files, the operator sends nothing.

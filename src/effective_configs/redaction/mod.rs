@@ -79,7 +79,10 @@ fn redact_word(word: &str) -> Option<String> {
     if let Some((at, _)) = word.match_indices('=').find(|(at, _)| names_secret(last_name(&word[..*at]))) {
         return Some(format!("{}={REDACTED}", &word[..at]));
     }
-    let (user, host) = word.rsplit_once('@').filter(|_| !word.contains("://"))?;
+    if word.contains("://") {
+        return None;
+    }
+    let (user, host) = word.rsplit_once('@')?;
     user.contains(':').then(|| format!("{REDACTED}@{host}"))
 }
 
