@@ -8,7 +8,6 @@ use opamp_operator::{
     api::{agent_fleet::AgentFleet, freeze::FREEZE_ANNOTATION},
     forecast::{ClusterChange, FleetEdit, NamespaceInputs},
     revisions::{
-        credentials::Credential,
         references::{SourceKind, UnresolvedReference},
         validation::remote_config::value_references,
     },
@@ -87,7 +86,8 @@ impl StoredNamespace {
         // The general placeholder would begin a comment in the middle of a line.
         let values = named.remote_configs.values().flat_map(|config| value_references(&config.spec));
         for reference in values.filter(|reference| unknown.contains_key(reference)) {
-            references.insert(reference, Ok(Credential::new("unknown".into(), None)));
+            let placeholder = inputs::placeholder("unknown", &reference);
+            references.insert(reference, Ok(placeholder));
         }
         NamespaceInputs { named, references, unreadable: unknown.into_keys().collect() }
     }

@@ -223,6 +223,20 @@ fn hides_secrets_and_says_when_it_cannot_read_them() {
 }
 
 #[test]
+fn notices_a_reference_to_another_secret_or_key_without_reading_it() {
+    let config = |name: &str, key: &str| {
+        let values = json!([{"name": "key", "valueFrom": {"secretKeyRef": {"name": name, "key": key}}}]);
+        with(template("a: '{{ values.key }}'"), "spec values", values)
+    };
+    let mut cluster = ClusterInMemory::running(&[fleet("edge"), config("backend", "key"), secret("canary")]);
+    cluster.objects.pop();
+    cluster.unreadable.extend(["backend", "other"].map(|name| (SourceKind::Secret, name.into())));
+    cluster.expect(&[config("backend", "key")], 0, &["0 fleets affected"]);
+    cluster.expect(&[config("other", "key")], 0, &["20 agents get a new configuration"]);
+    cluster.expect(&[config("backend", "other")], 0, &["20 agents get a new configuration"]);
+}
+
+#[test]
 fn settings_reach_the_agents_that_accept_them() {
     let headers = json!([{"name": "A", "valueFrom": {"secretKeyRef": {"name": "backend", "key": "key"}}}]);
     let settings =

@@ -133,8 +133,14 @@ fn missing(references: &ResolvedReferences) -> impl Iterator<Item = &SourceRefer
 /// Gives missing objects a value that is both an empty YAML file and a valid header, so that the remaining checks run.
 pub(crate) fn with_placeholders(references: &ResolvedReferences) -> ResolvedReferences {
     let mut completed = references.clone();
-    completed.extend(missing(references).map(|it| (it.clone(), Ok(Credential::new("#".into(), None)))));
+    completed.extend(missing(references).map(|it| (it.clone(), Ok(placeholder("#", it)))));
     completed
+}
+
+/// Returns a stand-in for a value that we cannot read. It differs for each reference, so that a plan notices when a
+/// file refers to another Secret or key. The name of an object cannot contain `_`.
+pub(crate) fn placeholder(prefix: &str, reference: &SourceReference) -> Credential {
+    Credential::new(format!("{prefix}_{}_{}", reference.name, reference.key).into(), None)
 }
 
 /// Reports a fault at the spec, or at its line in one of the object's files.
