@@ -18,6 +18,9 @@ const APPROVAL_IS_SHARED: &str = "approval is Manual, but agents share a credent
     anyone with that credential can pose as an approved agent; set certificate: {source: Issued} in the fleet's \
     ConnectionSettings, and list ClientCertificate in spec.enrollment.methods";
 
+const CERTIFICATES_ARE_REFUSED: &str = "the fleet issues certificates, but agents cannot connect with them; list \
+    ClientCertificate in spec.enrollment.methods";
+
 /// Whether the fleet's agents get certificates of their own.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Certificates {
@@ -39,8 +42,11 @@ fn enrollment_warnings(enrollment: &Enrollment, certificates: Certificates) -> V
     if certificates == Certificates::NotIssued && enrolls_only_service_accounts(enrollment) {
         warnings.push(TOKEN_EXPIRES);
     }
-    let uses_own_certificates =
-        certificates == Certificates::Issued && enrollment.methods().contains(&EnrollmentMethod::ClientCertificate);
+    let accepts_certificates = enrollment.methods().contains(&EnrollmentMethod::ClientCertificate);
+    if certificates == Certificates::Issued && !accepts_certificates {
+        warnings.push(CERTIFICATES_ARE_REFUSED);
+    }
+    let uses_own_certificates = certificates == Certificates::Issued && accepts_certificates;
     if enrollment.approval == Approval::Manual && shares_a_credential(enrollment) && !uses_own_certificates {
         warnings.push(APPROVAL_IS_SHARED);
     }
@@ -63,6 +69,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn fleet_that_issues_certificates_must_accept_them() {
+        let warnings = |methods| {
+            enrollment_warnings(&serde_json::from_value(json!({"methods": methods})).unwrap(), Certificates::Issued)
+        };
+        assert_eq!(warnings(json!(["ServiceAccount"])), [CERTIFICATES_ARE_REFUSED]);
+        assert!(warnings(json!(["ServiceAccount", "ClientCertificate"])).is_empty());
+    }
 
     #[test]
     fn manual_approval_with_a_shared_credential_needs_certificates() {
