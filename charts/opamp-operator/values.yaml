@@ -1,4 +1,4 @@
-# Namespaces whose fleets the operator manages, besides its own. It can read and write the Secrets of these namespaces.
+# Namespaces whose fleets the operator manages. It can read and write the Secrets of these namespaces, and of its own.
 watchNamespaces: [telemetry]
 # Manage all namespaces instead. The operator can then read and write every Secret of the cluster.
 watchAllNamespaces: false
