@@ -36,7 +36,7 @@ endif
 	install -D '$(or $(OPAMP_OPERATOR_BIN),$(TARGET_DIR)/dist/opamp-operator)' '$(OPERATOR)'
 
 .PHONY: image
-image: dist ## Build the image dist/image.tar with buildah; check its size, and that a second build is identical
+image: dist ## Build the image dist/image.tar with buildah; check that a second build is identical
 	tests/delivery/images.sh operator
 
 .PHONY: demo

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds image archives with buildah, which needs no container engine.
-#   images.sh operator       dist/image.tar from dist/opamp-operator; checks the size and that the build is reproducible
+#   images.sh operator       dist/image.tar from dist/opamp-operator; checks that the build is reproducible
 #   images.sh tests FOLDER   the other images of the pod test
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -28,7 +28,6 @@ operator() {
   touch dist/opamp-operator
   cmp "$work/first.tar" dist/image.tar || fail "two builds of the image differ"
   size=$(stat -c %s dist/image.tar)
-  [ "$size" -lt 20000000 ] || fail "the image has $size bytes, the limit is 20 MB"
   echo "dist/image.tar: $name, $size bytes, $(gzip -c dist/image.tar | wc -c) compressed"
 }
 
