@@ -21,7 +21,7 @@ pub(crate) enum PresentedCredential<'a> {
 impl PresentedCredential<'_> {
     /// Returns the digest that identifies the credential in memory. It includes the scheme, so that a password is not
     /// accepted as a token.
-    pub(super) fn digest(&self) -> SecretDigest {
+    pub(crate) fn digest(&self) -> SecretDigest {
         let hasher = match self {
             Self::Token(token) => Sha256::new_with_prefix("Bearer ").chain_update(token),
             Self::Password(pair) => Sha256::new_with_prefix("Basic ").chain_update(pair),

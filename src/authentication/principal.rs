@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use opamp::shares::ShareKey;
 use opamp_server::AuthenticatedClient;
 
+use super::{authorization_header::PresentedCredential, static_credentials::MIN_TOKEN_LENGTH};
 use crate::{
     api::{
         identity::{Audience, Identity},
@@ -69,6 +70,13 @@ impl Principal {
     #[must_use]
     pub fn anonymous() -> Self {
         Self { identity: Identity::Anonymous, audiences: BTreeSet::new(), proof: Proof::None, expires: None }
+    }
+
+    /// Returns whether this text is the enrollment token that the client has logged in with.
+    #[must_use]
+    pub fn has_token(&self, text: &str) -> bool {
+        let Proof::Secret { digest, .. } = &self.proof else { return false };
+        text.len() >= MIN_TOKEN_LENGTH && PresentedCredential::Token(text).digest() == *digest
     }
 
     /// Returns the client's pod, if its credential proves one.

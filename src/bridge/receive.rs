@@ -28,7 +28,7 @@ use super::{
     disconnect::{DisconnectReason, RETRY_AFTER_DENIAL, RETRY_AFTER_OVERLOAD, unavailable},
     duplicate_uid::{DuplicateUidSender, Renaming},
     pending_approvals::ApprovalWait,
-    redaction::{KnownSecrets, redact_message, searched_bytes},
+    redaction::{KnownSecrets, quoted_token, redact_message, searched_bytes},
     registry::AgentSlot,
     update::AgentUpdate,
 };
@@ -170,7 +170,12 @@ impl Bridge {
         };
         let inputs = self.read_inputs(inbound.uid, client.connection.share, Vec::new());
         let secrets = KnownSecrets::new(&client.principal, last_fleet, &inputs);
-        redact_message(&mut inbound.message, &secrets.redactors());
+        let token = quoted_token(&mut inbound.message, &client.principal);
+        let mut redactors = secrets.redactors();
+        if !token.is_empty() {
+            redactors.push(&token);
+        }
+        redact_message(&mut inbound.message, &redactors);
     }
 
     /// Creates the session of an agent, if the client may connect for it.

@@ -60,6 +60,28 @@ impl KnownSecrets {
     }
 }
 
+/// Returns a redactor for the client's enrollment token if the message quotes it. The operator keeps only the digest of a
+/// token, so it must test each word.
+pub fn quoted_token(message: &mut AgentToServer, principal: &Principal) -> SecretRedactor {
+    // The characters of a bearer token (RFC 6750, section 2.1).
+    let ends_a_word = |character: char| !character.is_ascii_alphanumeric() && !"-._~+/=".contains(character);
+    let (mut token, mut remaining) = (None, MESSAGE_BYTES);
+    for_each_text(message, |text| {
+        let Some(less) = remaining.checked_sub(text.len().min(2 * END_BYTES)) else { return };
+        remaining = less;
+        let ends = if text.len() <= 2 * END_BYTES {
+            [text, ""]
+        } else {
+            [truncate(text, END_BYTES), last_bytes(text, END_BYTES)]
+        };
+        let mut words = ends.into_iter().flat_map(|end| end.split(ends_a_word));
+        if let Some(word) = words.find(|word| principal.has_token(word)) {
+            token = Some(word.to_owned());
+        }
+    });
+    SecretRedactor::of_patterns(token.as_deref().into_iter())
+}
+
 /// Redacts all status texts and errors of a message. The work does not grow with the size of the texts.
 pub fn redact_message(message: &mut AgentToServer, secrets: &[&SecretRedactor]) {
     if secrets.is_empty() {
@@ -108,10 +130,24 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::fuzz::cost;
+    use crate::{
+        authentication::{authorization_header::PresentedCredential, principal::Proof},
+        fuzz::cost,
+    };
 
     fn unhealthy(last_error: String) -> ComponentHealth {
         ComponentHealth { last_error, ..ComponentHealth::default() }
+    }
+
+    #[test]
+    fn token_of_the_client_is_found_in_its_error() {
+        const TOKEN: &str = "0123456789-abcdef=";
+        let proof = Proof::Secret { namespace: "shop".into(), digest: PresentedCredential::Token(TOKEN).digest() };
+        let principal = Principal { proof, ..Principal::anonymous() };
+        let error = format!("headers [Bearer {TOKEN}] for 0123456789-abcdeg=");
+        let mut message = AgentToServer { health: Some(unhealthy(error.clone())), ..AgentToServer::default() };
+        let redactor = quoted_token(&mut message, &principal);
+        assert_eq!(redactor.redact(&error), "headers [Bearer [redacted]] for 0123456789-abcdeg=");
     }
 
     #[test]

@@ -10,9 +10,11 @@ use opamp::text::truncate;
 use serde_json::{Map, Value};
 
 use super::{
-    revision::{ContentOrigin, Revision},
+    revision::{ContentOrigin, Revision, RevisionEntry},
+    template::{MAX_RENDERED, filtered_values::filtered_values, texts_value},
     yaml::{self, Quoting},
 };
+use crate::api::remote_config::TemplateMode;
 
 /// The text that replaces a secret.
 pub const REDACTED: &str = "[redacted]";
@@ -215,7 +217,8 @@ impl SecretRedactor {
         redactor
     }
 
-    /// Creates a redactor for all values in a revision that come from Secrets: template values, and values in files.
+    /// Creates a redactor for all values in a revision that come from Secrets: values in files, template values, and
+    /// what the filters of templates make of them.
     #[must_use]
     pub fn of(revision: &Revision) -> Self {
         let mut found = SecretCandidates::default();
@@ -226,6 +229,16 @@ impl SecretRedactor {
             for value in entry.values.values().filter(|value| value.origin == ContentOrigin::Secret) {
                 found.add_secret(&value.text);
             }
+        }
+        let mut filtered_bytes = 0;
+        for text in revision.entries.iter().flat_map(filtered_secrets) {
+            // Filters can multiply the size of a value. No agent gets more than this.
+            filtered_bytes += text.len();
+            if filtered_bytes > MAX_RENDERED {
+                break;
+            }
+            // The quotes of `tojson` are not secret.
+            found.add_secret(text.trim_matches('"'));
         }
         found.into()
     }
@@ -256,6 +269,15 @@ impl SecretRedactor {
         }
         Some(index)
     }
+}
+
+/// Returns what the filters of an entry's templates make of its values from Secrets.
+fn filtered_secrets(entry: &RevisionEntry) -> impl Iterator<Item = String> {
+    let secrets = entry.values.iter().filter(|(_, value)| value.origin == ContentOrigin::Secret);
+    let names: BTreeSet<&str> = secrets.map(|(name, _)| name.as_str()).collect();
+    let values = texts_value(entry.values.iter().map(|(name, value)| (name.clone(), value.text.clone())));
+    let templates = if entry.template == TemplateMode::Jinja && !names.is_empty() { &entry.files[..] } else { &[] };
+    templates.iter().flat_map(move |file| filtered_values(&String::from_utf8_lossy(&file.body), &names, &values))
 }
 
 /// Replaces the secrets of several redactors in one pass, so that one secret cannot hide a part of another.
@@ -399,15 +421,18 @@ mod tests {
     use super::*;
     use crate::revisions::revision::{RevisionEntry, RevisionFile, RevisionValue};
 
-    fn redactor(origin: ContentOrigin, body: &[u8]) -> SecretRedactor {
-        let file = RevisionFile {
+    fn file(origin: ContentOrigin, body: &[u8]) -> RevisionFile {
+        RevisionFile {
             name: "a".into(),
             content_type: String::new(),
             role: String::new(),
             origin,
             body: Bytes::copy_from_slice(body),
-        };
-        let entry = RevisionEntry { files: vec![file], ..RevisionEntry::default() };
+        }
+    }
+
+    fn redactor(origin: ContentOrigin, body: &[u8]) -> SecretRedactor {
+        let entry = RevisionEntry { files: vec![file(origin, body)], ..RevisionEntry::default() };
         SecretRedactor::of(&Revision { entries: vec![entry], ..Revision::default() })
     }
 
@@ -530,6 +555,23 @@ service:
             };
             assert_eq!(of(ContentOrigin::Secret).redact(reported), expected, "{case}");
             assert_eq!(of(ContentOrigin::ConfigMap).redact(reported), reported, "{case}");
+        }
+    }
+
+    #[test]
+    fn redacts_what_the_filters_of_a_template_make_of_a_secret() {
+        for (filter, reported, expected) in [
+            ("tojson", r#"a: "aB3$x\u0026Y7k""#, r#"a: "[redacted]""#),
+            ("tojson", r#"invalid "a: \"aB3$x\\u0026Y7k\"""#, r#"invalid "a: \"[redacted]\"""#),
+            ("lower", "a: ab3$x&y7k", "a: [redacted]"),
+            ("replace('$', '$$')", "a: aB3$$x&Y7k", "a: [redacted]"),
+        ] {
+            let values =
+                [("it".into(), RevisionValue { origin: ContentOrigin::Secret, text: "aB3$x&Y7k".into() })].into();
+            let files = vec![file(ContentOrigin::ConfigMap, format!("a: {{{{ values.it | {filter} }}}}").as_bytes())];
+            let entry = RevisionEntry { template: TemplateMode::Jinja, files, values, ..RevisionEntry::default() };
+            let redactor = SecretRedactor::of(&Revision { entries: vec![entry], ..Revision::default() });
+            assert_eq!(redactor.redact(reported), expected, "{filter}");
         }
     }
 

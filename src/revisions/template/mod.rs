@@ -3,6 +3,7 @@
 //! A template is not a program: it has no loops, variables or calls, so rendering runs each instruction at most once.
 //! [`subset`] rejects everything else before the parser runs.
 
+pub mod filtered_values;
 mod subset;
 
 use std::{
