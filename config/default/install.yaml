@@ -5613,6 +5613,8 @@ spec:
     expression: "object == null ? '' : object.?spec.?access.orValue('')"
   - name: was
     expression: "oldObject == null ? '' : oldObject.?spec.?access.orValue('')"
+  - name: isOperator
+    expression: request.userInfo.username == 'system:serviceaccount:opamp-system:opamp-operator'
   - name: mayApprove
     expression: authorizer.group('opamp.dev').resource('agents').namespace(request.namespace).name(request.name).check('approve').allowed()
   validations:
@@ -5623,12 +5625,18 @@ spec:
     messageExpression: >-
       'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access, or delete an agent that is denied or revoked; '
       + request.userInfo.username + ' is not one. See: kubectl auth can-i approve agents.opamp.dev -n ' + request.namespace
+  # Otherwise an editor could start the deletion before a denial, and complete it afterwards.
+  - expression: >-
+      request.operation != 'UPDATE' || !has(oldObject.metadata.deletionTimestamp) || !(variables.was in ['Denied', 'Revoked']) ||
+      oldObject.metadata.?finalizers.orValue([]).all(finalizer, finalizer in object.metadata.?finalizers.orValue([])) ||
+      variables.isOperator || variables.mayApprove
+    reason: Forbidden
+    message: only holders of the verb approve on agents.opamp.dev may remove a finalizer from a deleted Agent that is denied or revoked
   # The label passes a revocation on to this Agent.
   - expression: >-
       (object == null ? '' : object.metadata.?labels[?'opamp.dev/predecessor'].orValue('')) ==
       (oldObject == null ? '' : oldObject.metadata.?labels[?'opamp.dev/predecessor'].orValue('')) ||
-      request.userInfo.username == 'system:serviceaccount:opamp-system:opamp-operator' ||
-      variables.mayApprove
+      variables.isOperator || variables.mayApprove
     reason: Forbidden
     message: only holders of the verb approve on agents.opamp.dev may set, change or remove the label opamp.dev/predecessor, or delete an Agent that has it
 ---

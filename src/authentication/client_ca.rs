@@ -32,6 +32,8 @@ pub(super) type CaCertificates = Result<Vec<Arc<TrustedIssuer>>, String>;
 
 /// Reads the CA certificates of a Secret.
 pub(super) fn read_ca_certificates(secret: Option<&Secret>) -> CaCertificates {
+    // A finalizer can keep a deleted Secret for any time.
+    let secret = secret.filter(|secret| secret.metadata.deletion_timestamp.is_none());
     let pem = secret_value(secret.ok_or("it does not exist")?, CA_KEY).unwrap_or_default();
     let certificates = read_certificates(pem).map_err(|error| format!("{CA_KEY}: {error}"))?;
     let issuers: Vec<_> = certificates.iter().filter_map(TrustedIssuer::read).map(Arc::new).collect();

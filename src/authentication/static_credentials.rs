@@ -34,6 +34,7 @@ pub(super) struct StaticCredentialError(&'static str, &'static str);
 
 /// Reads a Secret of type `opamp.dev/enrollment-token`.
 pub(super) fn read_token(secret: &Secret) -> Result<Arc<Principal>, StaticCredentialError> {
+    check_not_deleted(secret)?;
     let token = read_key(secret, "token").unwrap_or_default();
     if !(MIN_TOKEN_LENGTH..=MAX_LENGTH).contains(&token.len()) || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let expected = "at least 16 visible ASCII characters that fit into an HTTP header";
@@ -52,6 +53,7 @@ pub(super) fn read_token(secret: &Secret) -> Result<Arc<Principal>, StaticCreden
 
 /// Reads a Secret of type `kubernetes.io/basic-auth`.
 pub(super) fn read_password(secret: &Secret) -> Result<Arc<Principal>, StaticCredentialError> {
+    check_not_deleted(secret)?;
     let [user, password] = ["username", "password"].map(|key| read_key(secret, key).unwrap_or_default());
     let is_allowed = |letter: char| letter != ':' && !letter.is_control();
     if !(1..=MAX_USER_LENGTH).contains(&user.len()) || !user.chars().all(is_allowed) {
@@ -67,6 +69,14 @@ pub(super) fn read_password(secret: &Secret) -> Result<Arc<Principal>, StaticCre
     let namespace = secret.namespace().unwrap_or_default();
     let identity = Identity::Basic { namespace: namespace.clone(), fleet, user: user.into() };
     Ok(principal(&PresentedCredential::Password(&pair), identity, namespace, None))
+}
+
+/// A finalizer can keep a deleted Secret for any time, but must not keep its credential valid.
+fn check_not_deleted(secret: &Secret) -> Result<(), StaticCredentialError> {
+    match secret.metadata.deletion_timestamp {
+        Some(_) => Err(StaticCredentialError("deletionTimestamp", "absent")),
+        None => Ok(()),
+    }
 }
 
 /// Returns the holder of a credential. All sessions with this credential share it.
@@ -228,6 +238,15 @@ mod tests {
         let mut binary = secret(&json!({}), &json!({"token": TOKEN}));
         binary.data.as_mut().unwrap().insert("expiresAt".into(), k8s_openapi::ByteString(vec![0xff]));
         assert_eq!(outcome(read_token(&binary)), Err("expiresAt"), "not UTF-8");
+    }
+
+    #[test]
+    fn deleted_secret_admits_nobody_while_a_finalizer_keeps_it() {
+        let data = json!({"token": TOKEN, "username": "edge", "password": TOKEN});
+        let mut deleted = secret(&json!({"opamp.dev/fleet": "edge"}), &data);
+        deleted.metadata.deletion_timestamp = serde_json::from_value(json!("2026-11-29T00:00:00Z")).unwrap();
+        assert_eq!(outcome(read_token(&deleted)), Err("deletionTimestamp"));
+        assert_eq!(outcome(read_password(&deleted)), Err("deletionTimestamp"));
     }
 
     #[test]

@@ -141,6 +141,18 @@ async fn only_users_with_the_approve_verb_can_change_agent_access() {
     }
 }
 
+#[tokio::test]
+async fn editor_cannot_undo_a_denial_with_a_deletion_that_began_earlier() {
+    let cluster = Cluster::with_roles("cluster-wide.yaml").await;
+    cluster.create(EDITOR, 1, None, &[]).expect("an editor may create");
+    cluster.patch(EDITOR, 1, r#"{"metadata": {"finalizers": ["example.com/a"]}}"#).expect("and add a finalizer");
+    cluster.0.kubectl(&["-n", "telemetry", "delete", "agent", &name(1), "--wait=false", EDITOR], "");
+    cluster.patch(APPROVER, 1, r#"{"spec": {"access": "Denied"}}"#).expect("an approver may deny");
+    let release = r#"{"metadata": {"finalizers": null}}"#;
+    assert_refused("complete the deletion", cluster.patch(EDITOR, 1, release));
+    cluster.patch(APPROVER, 1, release).expect("an approver may complete it");
+}
+
 /// A Secret of this type, for the token of an account that may approve.
 fn secret(name: &str, kind: &str) -> String {
     let annotations = "{kubernetes.io/service-account.name: approver}";
