@@ -18,6 +18,10 @@ use tracing_subscriber::EnvFilter;
 /// precedence.
 const DISABLED_LOG_TARGETS: &str = "kube_client::client=off,kube_runtime::watcher=off";
 
+/// The memory budget holds only if memory that one thread has freed is soon available to the others.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     // If the process contains two providers, rustls cannot choose one by itself.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();

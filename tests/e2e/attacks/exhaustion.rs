@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{super::enrollment::enrollment_token, SOON, TOKEN, World};
 use crate::harness::{
-    Kind,
+    Kind, Scenario,
     caller::{BOTH, Outcome},
     fleet, remote_config,
     scripted::{attribute, full_report, new_uid, uid_text},
@@ -94,6 +94,26 @@ async fn sessions_of_one_token_fit_into_memory() {
     join_all((0..12).map(|_| fill())).await;
     assert!(world.operator.log().contains("refused agents of a credential"), "the attack has reached the limit");
     world.assert_unharmed().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_fleets_of_one_tenant_fit_into_memory() {
+    let world = World::within(Scenario::begin_measuring_alone("large-fleets").await, &[LIMIT_FLAG]).await;
+    let values: Vec<_> = (0..64).map(|number| format!("{number:016}")).collect();
+    let requirements = vec![json!({"key": "a", "operator": "In", "values": values}); 32];
+    // Each version replaces the previous one, often on another thread.
+    for priority in 0..3 {
+        let large = |number| {
+            let spec = json!({"selector": {"matchExpressions": requirements}, "priority": priority});
+            let metadata = json!({"name": format!("large-{number}")});
+            json!({"apiVersion": "opamp.dev/v1alpha1", "kind": "AgentFleet", "metadata": metadata, "spec": spec})
+        };
+        world.scenario.apply(&(0..160).map(large).collect::<Vec<_>>());
+    }
+    assert!(world.operator.log().contains("does not fit into its namespace"), "the attack has reached the limit");
+    world.served("the fleets have used up their share").await;
+    let peak = peak_memory(world.operator.pid());
+    assert!(peak < LIMIT, "a peak of {} MiB", peak >> 20);
 }
 
 #[tokio::test(flavor = "multi_thread")]

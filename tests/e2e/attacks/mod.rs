@@ -53,7 +53,10 @@ impl World {
     }
 
     async fn begin_with(name: &str, flags: &[&str]) -> Self {
-        let scenario = Scenario::begin(name).await;
+        Self::within(Scenario::begin(name).await, flags).await
+    }
+
+    async fn within(scenario: Scenario, flags: &[&str]) -> Self {
         let operator = scenario.tls_replica("replica-0", flags).await;
         let ca = scenario.ca().await;
         apply_fleet(&scenario, &operator.websocket(), "Automatic", &json!({"duration": "1h", "renewBefore": "20m"}));
