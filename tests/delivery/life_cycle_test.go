@@ -70,6 +70,10 @@ func follow(t *testing.T, page, title string) {
 		if strings.HasPrefix(command, "docker build ") || strings.HasPrefix(command, "kind load ") || strings.HasPrefix(command, "cargo install ") {
 			continue
 		}
+		// A later step compares the dashboard with /metrics, which names fleets only if the chart's monitoring is enabled.
+		if strings.HasPrefix(command, "helm install opamp-operator ") {
+			command += " --set prometheus.dashboard.enabled=true"
+		}
 		t.Logf("$ %s\n%s", command, run(t, command))
 	}
 }
