@@ -2,19 +2,19 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use super::{
-    connection_limiter::Slot,
-    http,
+    clock::now,
+    connection_limiter::{Slot, Unauthenticated},
+    http::{self, Router},
     listener_state::ListenerState,
     metrics::{GaugeGuard, TlsOutcome},
     peer::{Peer, Protection},
     proxies::{CertificateHeader, ProxyProtocol, read_address},
-    stream::{Stream, linger},
+    stream::{Stream, linger, read_some},
     tls::{FailedTlsHandshake, ListenerTls, TlsConnection, perform_handshake},
 };
-use crate::http::Router;
 
 /// Serves a connection until it ends, is evicted, or becomes a WebSocket, which gets a separate task.
 pub async fn serve<S: Stream>(stream: S, remote: SocketAddr, slot: Slot, shared: Arc<ListenerState>) {
@@ -30,22 +30,20 @@ pub async fn serve<S: Stream>(stream: S, remote: SocketAddr, slot: Slot, shared:
 }
 
 async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, shared: Arc<ListenerState>) {
-    let unauthenticated = shared.limiter.unauthenticated(&slot);
     let Some(address) = read_client_address(&mut stream, remote, &shared).await else { return };
     let certificate_header = shared.proxies.certificate_header_from(remote.ip());
     let Some(tls) = &shared.tls else {
         let peer = Peer { address, protection: Protection::Plain, certificates: None };
-        return http::serve(stream, Router::new(shared, peer, certificate_header, slot, unauthenticated)).await;
+        return http::serve(stream, Router::new(shared, peer, certificate_header, slot, None)).await;
     };
-    // Boxed, because the task would otherwise keep the memory of the handshake, even without TLS.
-    let Some(stream) = Box::pin(accept_tls(stream, address, tls, &shared)).await else { return };
+    let Some((stream, unauthenticated)) = accept_tls(stream, address, tls, &slot, &shared).await else { return };
     let certificates = match certificate_header {
         CertificateHeader::Ignored => stream.certificates(),
         // These certificates belong to the proxy.
         CertificateHeader::Trusted => None,
     };
     let peer = Peer { address, protection: Protection::Tls, certificates };
-    http::serve(stream, Router::new(shared, peer, certificate_header, slot, unauthenticated)).await;
+    http::serve(stream, Router::new(shared, peer, certificate_header, slot, Some(unauthenticated))).await;
 }
 
 /// Returns the client's address, or `None` if a required PROXY header is missing or invalid.
@@ -66,28 +64,41 @@ async fn read_client_address<S: Stream>(
     None
 }
 
-/// Performs the TLS handshake within its time limit.
+/// Performs the TLS handshake within its time limit. The connection counts as unauthenticated from its first byte.
 async fn accept_tls<S: Stream>(
-    stream: S,
+    mut stream: S,
     address: SocketAddr,
     tls: &ListenerTls,
+    slot: &Slot,
     shared: &ListenerState,
-) -> Option<TlsConnection<S>> {
+) -> Option<(TlsConnection<S>, Unauthenticated)> {
     let _open = GaugeGuard::new(&shared.metrics.tls_handshakes_open);
-    let outcome = timeout(shared.limits.tls_timeout, perform_handshake(tls, address, stream)).await;
-    let (protected, outcome, rest) = match outcome {
-        Ok(Ok((stream, outcome))) => (Some(stream), outcome, None),
-        Ok(Err(FailedTlsHandshake { outcome, stream: rest })) => (None, outcome, rest),
-        Err(_) => (None, TlsOutcome::TooSlow, None),
+    let deadline = (now().instant + shared.limits.tls_timeout).into();
+    let Ok(first) = timeout_at(deadline, read_some(&mut stream)).await else {
+        record_tls_failure(TlsOutcome::TooSlow, address, shared);
+        return None;
     };
+    let unauthenticated = shared.limiter.unauthenticated(slot);
+    // Boxed, because the task would otherwise keep the memory of the handshake, even without TLS.
+    let handshake = Box::pin(perform_handshake(tls, address, stream, first));
+    let failed = match timeout_at(deadline, handshake).await {
+        Ok(Ok((stream, outcome))) => {
+            shared.metrics.tls_handshakes.get_or_create(&[("outcome", outcome)]).inc();
+            return Some((stream, unauthenticated));
+        }
+        Ok(Err(failed)) => failed,
+        Err(_) => FailedTlsHandshake { outcome: TlsOutcome::TooSlow, stream: None },
+    };
+    record_tls_failure(failed.outcome, address, shared);
+    if let Some(mut stream) = failed.stream {
+        linger(&mut stream, shared.limits.close_timeout).await;
+    }
+    None
+}
+
+fn record_tls_failure(outcome: TlsOutcome, address: SocketAddr, shared: &ListenerState) {
     shared.metrics.tls_handshakes.get_or_create(&[("outcome", outcome)]).inc();
-    if protected.is_none() {
-        tracing::debug!(remote = %address, ?outcome, "TLS handshake failed");
-    }
-    if let Some(mut rest) = rest {
-        linger(&mut rest, shared.limits.close_timeout).await;
-    }
-    protected
+    tracing::debug!(remote = %address, ?outcome, "TLS handshake failed");
 }
 
 #[cfg(test)]

@@ -120,6 +120,9 @@ impl ConnectionLimiter {
     }
 
     /// Counts a connection until its client is known. If there are too many, the server evicts the oldest.
+    ///
+    /// Call it only once bytes have arrived. Before that, a connection has no buffers, and thousands of honest agents
+    /// that connect at once would evict each other.
     pub fn unauthenticated(&self, slot: &Slot) -> Unauthenticated {
         let mut connections = self.unauthenticated.lock();
         if connections.by_number.len() >= self.max_unauthenticated

@@ -78,15 +78,15 @@ pub struct RequestProgress {
 }
 
 impl Router {
-    /// Creates the router of a new connection.
+    /// Creates the router of a new connection. After a TLS handshake, it already counts as unauthenticated.
     pub fn new(
         shared: Arc<ListenerState>,
         peer: Peer,
         certificate_header: CertificateHeader,
         slot: Arc<Slot>,
-        unauthenticated: Unauthenticated,
+        unauthenticated: Option<Unauthenticated>,
     ) -> Self {
-        let progress = RequestProgress { unauthenticated: Some(unauthenticated), ..RequestProgress::default() };
+        let progress = RequestProgress { unauthenticated, ..RequestProgress::default() };
         Self { shared, peer, certificate_header, slot, progress: Mutex::new(progress) }
     }
 
@@ -111,6 +111,7 @@ impl Router {
             stream.charge_to(reservation.account());
         }
     }
+
     /// Answers one request.
     pub async fn answer(&self, request: Request<Incoming>) -> OpampHttpResponse {
         self.set_idle_until(None);

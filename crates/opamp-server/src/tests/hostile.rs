@@ -113,6 +113,18 @@ async fn connections_without_a_credential_are_limited_and_the_oldest_gives_way()
 }
 
 #[tokio::test(start_paused = true)]
+async fn crowd_that_connects_before_it_sends_is_served() {
+    let harness = Harness::new(Limits { unauthenticated: 5, ..Limits::default() });
+    let mut crowd = Vec::new();
+    for _ in 0..20 {
+        crowd.push(harness.dial().await);
+    }
+    for client in &mut crowd {
+        client.upgrade().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn rate_limit_depends_on_message_size() {
     let harness = Harness::new(Limits { messages_per_second: 10, message_burst: 20, ..Limits::default() });
     let large = vec![1; 10 * 4096];

@@ -40,12 +40,16 @@ impl TlsHarness {
     }
 
     fn behind(proxies: Proxies) -> Self {
+        Self::with(proxies, Limits::default())
+    }
+
+    fn with(proxies: Proxies, limits: Limits) -> Self {
         let authority = Authority::new("first");
         let (server_certificate, trust) = (Arc::<ServerCertificate>::default(), Trust::in_certificates_of(&authority));
         authority.for_server().show(&server_certificate);
         let tls = ListenerTls::new(Arc::clone(&server_certificate), Some(Arc::clone(&trust) as _)).unwrap();
         let endpoint = Endpoint { tls: Some(tls), proxies, ..endpoint() };
-        Self { harness: Harness::with_endpoint(endpoint, Limits::default()), authority, server_certificate, trust }
+        Self { harness: Harness::with_endpoint(endpoint, limits), authority, server_certificate, trust }
     }
 
     /// Connects a client. The handshake is complete from its point of view.
@@ -102,6 +106,23 @@ async fn both_transports_work_over_tls_1_2_and_1_3() {
             assert_eq!((peer.protection, peer.certificates.is_none()), (Protection::Tls, true));
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn handshake_counts_as_unauthenticated_from_its_first_byte() {
+    let secured = TlsHarness::with(Proxies::default(), Limits { unauthenticated: 5, ..Limits::default() });
+    let mut crowd = Vec::new();
+    for _ in 0..20 {
+        crowd.push(secured.harness.connect(peer().address).await);
+    }
+    // The clock advances only when all tasks wait.
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert_eq!(secured.harness.shared.limiter.state().0, 20, "silent connections hold no buffers");
+    for stream in &mut crowd {
+        stream.write_all(&[22]).await.unwrap();
+    }
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert_eq!(secured.harness.shared.limiter.state().0, 5);
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     ListenerTls, ServerCertificate,
+    stream::read_some,
     tls::{TlsConnection, perform_handshake},
 };
 
@@ -65,10 +66,13 @@ fn connect(version: &'static SupportedProtocolVersion, record_bytes: Option<usiz
     let listener = ListenerTls::new(certificate, Some(Trust::in_certificates_of(&authority))).unwrap();
     let mut config = authority.client(version, Some(&authority.for_client(7)));
     config.max_fragment_size = record_bytes;
-    let (socket, accepted) = duplex(SOCKET_BYTES);
+    let (socket, mut accepted) = duplex(SOCKET_BYTES);
     let tls = ClientConnection::new(Arc::new(config), NAME.try_into().unwrap()).unwrap();
     let mut client = RecordClient { tls, socket };
-    let mut handshake = pin!(perform_handshake(&listener, peer().address, accepted));
+    let mut handshake = pin!(async {
+        let first = read_some(&mut accepted).await;
+        perform_handshake(&listener, peer().address, accepted, first).await
+    });
     while client.tls.wants_write() {
         for byte in client.encrypt(b"") {
             client.send_bytes(&[byte]);

@@ -2,14 +2,12 @@
 
 use std::{io, net::SocketAddr};
 
+use bytes::Bytes;
 use rustls::{Error, HandshakeKind, server::UnbufferedServerConnection};
 use tokio::io::AsyncWriteExt as _;
 
 use super::{acceptor::ListenerTls, records::RecordError, stream::TlsConnection};
-use crate::{
-    metrics::TlsOutcome,
-    stream::{Stream, read_some},
-};
+use crate::{metrics::TlsOutcome, stream::Stream};
 
 /// The first byte of a TLS record with a `ClientHello` (RFC 8446 §5.1).
 const HANDSHAKE_RECORD: u8 = 22;
@@ -27,13 +25,13 @@ pub struct FailedTlsHandshake<S> {
     pub stream: Option<S>,
 }
 
-/// Performs the handshake with the client at `remote`.
+/// Performs the handshake with the client at `remote`, which has already sent the bytes `first`.
 pub async fn perform_handshake<S: Stream>(
     tls: &ListenerTls,
     remote: SocketAddr,
     mut stream: S,
+    first: Bytes,
 ) -> Result<(TlsConnection<S>, TlsOutcome), FailedTlsHandshake<S>> {
-    let first = read_some(&mut stream).await;
     match first.first() {
         Some(&HANDSHAKE_RECORD) => {}
         // Every HTTP method starts with a capital letter.
