@@ -32,7 +32,7 @@ use crate::{
     kubernetes::{Kept, ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
 };
 
-const KEPT: Kept = Kept::Content("certificates");
+const KEPT: Kept = Kept::Texts("certificates");
 
 /// How many changes a slow subscriber can be behind. A subscriber that is further behind gets an error and must read
 /// everything.

@@ -134,15 +134,15 @@ impl CertificateRequestSubmitter {
         now: Timestamp,
     ) -> Result<CertificateRequestSubmission, SubmitRequestError> {
         let secret = holder.request_secret(request);
-        if !self.certificates.has_room(&holder.namespace) {
-            return Err(SubmitRequestError::OverBudget(OverBudget));
-        }
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), &holder.namespace);
         let key = ObjectKey::of(&secret);
         self.check_key_limit(holder, &key, now)?;
         // Try the cached Secret first, so that a renewal takes a single write. The resourceVersion in the patch proves
         // that the cached Secret is current.
         let mut known = self.certificates.get(&key);
+        if known.is_none() && !self.certificates.has_room(&holder.namespace) {
+            return Err(SubmitRequestError::OverBudget(OverBudget));
+        }
         for _ in 0..MAX_ATTEMPTS {
             let written = if let Some(known) = &known {
                 if let Some(answer) = answer_repeated(known, holder, &self.trust.snapshot(), validity, now) {

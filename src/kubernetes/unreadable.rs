@@ -6,7 +6,8 @@ use std::{
     marker::PhantomData,
 };
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::{
     Resource,
     core::{DeserializeGuard, error_boundary::InvalidObject},
@@ -26,12 +27,17 @@ use super::ObjectKey;
 /// Maximum length of the path of a field in a message, in bytes. It can contain the keys of maps.
 const MAX_PATH_BYTES: usize = 200;
 
+/// The memory of an object's summary in bytes, with its keys in the maps of the watch and of its reader.
+const SUMMARY_BYTES: usize = 2 << 10;
+
 /// What the reader of a watch keeps of each object.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Kept {
     /// Content whose size the author chooses. The object's namespace pays for it from the memory budget. An object that
     /// does not fit is unreadable. Each name has its own share, so that many objects of one sort leave room for others.
     Content(&'static str),
+    /// Like [`Self::Content`], but the reader keeps only some texts of the object, and a summary.
+    Texts(&'static str),
     /// A summary of a few hundred bytes, or one that the reader pays for itself.
     Summary,
 }
@@ -40,7 +46,10 @@ impl Kept {
     /// Returns the account that pays for the objects of a namespace.
     #[must_use]
     pub fn account(self, budget: &MemoryBudget, namespace: &str) -> MemoryAccount {
-        let name = if let Self::Content(name) = self { name } else { "summaries" };
+        let name = match self {
+            Self::Content(name) | Self::Texts(name) => name,
+            Self::Summary => "summaries",
+        };
         budget.account(ShareKey::of(name, Some(namespace)))
     }
 }
@@ -73,11 +82,15 @@ impl<'de, K> Deserialize<'de> for RawObject<K> {
             name: Option<String>,
             uid: Option<String>,
             resource_version: Option<String>,
+            deletion_timestamp: Option<String>,
         }
         let json = Box::<RawValue>::deserialize(deserializer)?;
         let object: Object = serde_json::from_str(json.get()).map_err(serde::de::Error::custom)?;
-        let Identity { namespace, name, uid, resource_version } = object.metadata;
-        let identity = ObjectMeta { namespace, name, uid, resource_version, ..ObjectMeta::default() };
+        let Identity { namespace, name, uid, resource_version, deletion_timestamp } = object.metadata;
+        // A user chooses the grace period, so even this time can be out of range.
+        let deletion_timestamp = deletion_timestamp.map(|time| Time(time.parse().unwrap_or(Timestamp::MAX)));
+        let identity =
+            ObjectMeta { namespace, name, uid, resource_version, deletion_timestamp, ..ObjectMeta::default() };
         Ok(Self { identity, json, kind: PhantomData })
     }
 }
@@ -238,10 +251,12 @@ impl ObjectDecoder {
 
 impl WatchedObject {
     fn pay_and_decode<K: DeserializeOwned>(&mut self, object: &RawObject<K>, kept: Kept) -> Result<K, Unreadable> {
-        if kept == Kept::Summary {
-            return object.decode();
-        }
-        let (previous, bytes) = (self.reservation.bytes(), object.decoded_bytes());
+        let bytes = match kept {
+            Kept::Content(_) => object.decoded_bytes(),
+            Kept::Texts(_) => object.json.get().len() + SUMMARY_BYTES,
+            Kept::Summary => return object.decode(),
+        };
+        let previous = self.reservation.bytes();
         self.reservation.resize(bytes).map_err(|OverBudget| Unreadable::OverBudget(bytes))?;
         object.decode().inspect_err(|_| self.reservation.record(previous))
     }
@@ -298,5 +313,15 @@ mod tests {
             decoder.decode(event, |_, _| {});
         }
         assert_eq!(budget.used(), 0, "the new list is empty");
+    }
+
+    #[test]
+    fn unreadable_object_still_shows_that_it_is_deleted() {
+        let metadata = json!({"name": "a", "deletionTimestamp": "9999-12-31T23:59:59Z"});
+        let object: RawObject<Secret> = serde_json::from_str(&json!({"metadata": metadata}).to_string()).unwrap();
+        let mut decoder = ObjectDecoder::new(Kept::Summary, MemoryBudget::unlimited());
+        let Event::Apply(guarded) = decoder.decode(Event::Apply(object), |_, _| {}) else { panic!("another event") };
+        assert!(guarded.0.is_err());
+        assert!(guarded.meta().deletion_timestamp.is_some());
     }
 }

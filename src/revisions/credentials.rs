@@ -18,10 +18,7 @@ use std::{
 use bytes::Bytes;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{Resource, ResourceExt};
-use opamp::{
-    memory::{MemoryAccount, OverBudget, Reservation},
-    offers::OfferHash,
-};
+use opamp::{memory::Reservation, offers::OfferHash};
 
 use super::{
     connection_settings::SourceReference,
@@ -96,7 +93,7 @@ pub struct Credentials {
     redacted: Vec<String>,
     redactor: SecretRedactor,
     /// Sessions keep previous credentials, so the credentials themselves hold what they cost.
-    reservation: Option<Reservation>,
+    _reservation: Option<Reservation>,
 }
 
 impl PartialEq for Credentials {
@@ -150,7 +147,7 @@ impl Credentials {
         redacted.retain(|text| text.len() >= MIN_SECRET_BYTES);
         redacted.shrink_to_fit();
         let redactor = SecretRedactor::of_patterns(redacted.iter().map(String::as_str));
-        Self { owner, entries, redacted, redactor, reservation: None }
+        Self { owner, entries, redacted, redactor, _reservation: None }
     }
 
     /// Adds further texts to redact, as many as fit: those of the newest revision, then those that `previous` has.
@@ -171,21 +168,19 @@ impl Credentials {
         Self::from_parts(self.owner, self.entries, self.redacted)
     }
 
-    /// Makes an account pay for the credentials while they exist. Those of a usual size are never refused, because
-    /// nothing would read them again.
-    pub fn paid_by(mut self, account: &MemoryAccount) -> Result<Self, OverBudget> {
-        const USUAL_BYTES: usize = 128 << 10;
+    /// Returns the memory of the credentials and their redactor in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
         const ENTRY_BYTES: usize = 192;
         let values: usize = self.entries.values().map(|credential| ENTRY_BYTES + credential.value.len()).sum();
         let texts: usize = self.redacted.iter().map(|text| 2 * size_of::<String>() + text.len()).sum();
-        let (bytes, mut reservation) = (values + texts + self.redactor.memory_bytes(), account.empty());
-        if bytes <= USUAL_BYTES {
-            reservation.record(bytes);
-        } else {
-            reservation.resize(bytes)?;
-        }
-        self.reservation = Some(reservation);
-        Ok(self)
+        values + texts + self.redactor.memory_bytes()
+    }
+
+    /// Keeps the reservation while the credentials exist.
+    #[must_use]
+    pub fn paid_by(self, reservation: Reservation) -> Self {
+        Self { _reservation: Some(reservation), ..self }
     }
 
     /// Returns whether both have the same credentials and redact the same texts.

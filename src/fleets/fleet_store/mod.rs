@@ -8,8 +8,11 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::Secret;
-use kube::{core::DeserializeGuard, runtime::watcher::Event};
-use opamp::{memory::MemoryBudget, shares::ShareKey};
+use kube::{Resource, core::DeserializeGuard, runtime::watcher::Event};
+use opamp::{
+    memory::{MemoryAccount, MemoryBudget},
+    shares::ShareKey,
+};
 use opamp_server::work::without_stalling;
 
 use super::{
@@ -61,7 +64,7 @@ pub struct RevisionMismatch;
 pub struct FleetStore {
     fleets: ObjectCache<StoredFleet>,
     /// Credentials, by the Secrets that hold them.
-    credentials: ObjectCache<Arc<Credentials>>,
+    credentials: ObjectCache<StoredCredentials>,
     budget: MemoryBudget,
     changed: bool,
 }
@@ -72,6 +75,16 @@ struct StoredFleet {
     referenced: RevisionReferences,
     object: Arc<AgentFleet>,
     loaded: BTreeMap<String, Arc<LoadedRevision>>,
+}
+
+#[derive(Debug)]
+enum StoredCredentials {
+    Loaded(Arc<Credentials>),
+    /// The credentials need this many bytes, which did not fit. The watch has paid for the Secret.
+    OverBudget {
+        secret: Box<Secret>,
+        bytes: usize,
+    },
 }
 
 impl FleetStore {
@@ -96,23 +109,44 @@ impl FleetStore {
     /// last known credentials. To withdraw credentials, the leader removes them from the Secret, and it keeps the
     /// Secret as long as any revision refers to credentials.
     pub fn apply_credentials(&mut self, part: &WatchNamespace, event: Event<Secret>) {
-        for change in self.credentials.apply(part, event, |secret| parse_credentials(&secret, &self.budget)) {
-            let uses_secret = |(key, stored): &(&ObjectKey, &StoredFleet)| {
-                key.namespace == change.key.namespace && credentials_secret_name(&stored.entry.uid) == change.key.name
-            };
-            let fleets: Vec<_> = self.fleets.iter().filter(uses_secret).map(|(key, _)| key.clone()).collect();
-            for fleet in fleets {
-                self.update_credentials(&fleet);
+        for change in self.credentials.apply(part, event, |secret| load_credentials(secret, &self.budget)) {
+            self.update_fleets_of(&change.key);
+        }
+    }
+
+    /// Loads the credentials that did not fit into the memory, if they fit now. No event will deliver them again.
+    /// Returns whether a fleet has changed.
+    pub fn retry_credentials(&mut self) -> bool {
+        let keys: Vec<_> = self.credentials.iter().map(|(key, _)| key.clone()).collect();
+        for key in keys {
+            let Some(stored) = self.credentials.get_mut(&key) else { continue };
+            if let StoredCredentials::OverBudget { secret, bytes } = stored
+                && *bytes <= credentials_account(&self.budget, &key).room()
+                && let Some(loaded) = load_credentials(Secret::clone(secret), &self.budget)
+            {
+                *stored = loaded;
+                self.update_fleets_of(&key);
             }
+        }
+        self.changed
+    }
+
+    fn update_fleets_of(&mut self, secret: &ObjectKey) {
+        let uses_secret = |(key, stored): &(&ObjectKey, &StoredFleet)| {
+            key.namespace == secret.namespace && credentials_secret_name(&stored.entry.uid) == secret.name
+        };
+        let fleets: Vec<_> = self.fleets.iter().filter(uses_secret).map(|(key, _)| key.clone()).collect();
+        for fleet in fleets {
+            self.update_credentials(&fleet);
         }
     }
 
     fn update_credentials(&mut self, fleet: &ObjectKey) {
         let Some(stored) = self.fleets.get_mut(fleet) else { return };
         let secret = ObjectKey::new(&*fleet.namespace, credentials_secret_name(&stored.entry.uid));
-        let credentials = self.credentials.get(&secret).filter(|found| found.owner() == stored.entry.uid);
-        if credentials.is_some() && credentials != stored.entry.credentials.as_ref() {
-            Arc::make_mut(&mut stored.entry).credentials = credentials.cloned();
+        let Some(StoredCredentials::Loaded(credentials)) = self.credentials.get(&secret) else { return };
+        if credentials.owner() == stored.entry.uid && Some(credentials) != stored.entry.credentials.as_ref() {
+            Arc::make_mut(&mut stored.entry).credentials = Some(Arc::clone(credentials));
             self.changed = true;
         }
     }
@@ -123,6 +157,11 @@ impl FleetStore {
         if matches!(&event, Event::Apply(fleet) if self.compare_version(fleet).is_some_and(Ordering::is_lt)) {
             return;
         }
+        // A finalizer can keep a deleted fleet for any time, but must not keep it open to agents.
+        let event = match event {
+            Event::Apply(fleet) | Event::InitApply(fleet) if is_deleted(&fleet) => Event::Delete(fleet),
+            other => other,
+        };
         for change in self.fleets.apply(part, event, StoredFleet::decode) {
             self.changed |= match self.fleets.get_mut(&change.key) {
                 Some(stored) => stored.inherit(change.previous),
@@ -142,7 +181,7 @@ impl FleetStore {
     }
 
     /// Compares the `resourceVersion` of a fleet with the stored one.
-    fn compare_version(&self, fleet: &impl kube::Resource) -> Option<Ordering> {
+    fn compare_version(&self, fleet: &impl Resource) -> Option<Ordering> {
         let known = version_of(self.fleets.version(&ObjectKey::of(fleet)))?;
         Some(version_of(fleet.meta().resource_version.as_deref())?.cmp(&known))
     }
@@ -251,19 +290,31 @@ impl StoredFleet {
     }
 }
 
-/// Reads the credentials in a Secret. If it is invalid or too large, logs a warning and returns `None`, so that the
-/// previous credentials stay in use.
-fn parse_credentials(secret: &Secret, budget: &MemoryBudget) -> Option<Arc<Credentials>> {
-    let key = ObjectKey::of(secret);
-    let bytes = secret.data.iter().flatten().map(|(_, value)| value.0.len()).sum();
-    let Some(credentials) = without_stalling(bytes, || Credentials::from_secret(secret)) else {
+fn is_deleted(fleet: &GuardedFleet) -> bool {
+    fleet.meta().deletion_timestamp.is_some()
+}
+
+/// Reads the credentials in a Secret, and pays for them. If the Secret is invalid, logs a warning and returns `None`, so
+/// that the previous credentials stay in use.
+fn load_credentials(secret: Secret, budget: &MemoryBudget) -> Option<StoredCredentials> {
+    let key = ObjectKey::of(&secret);
+    let secret_bytes = secret.data.iter().flatten().map(|(_, value)| value.0.len()).sum();
+    let Some(credentials) = without_stalling(secret_bytes, || Credentials::from_secret(&secret)) else {
         tracing::warn!(secret = %key, "no AgentFleet owns the Secret; keeping the previous credentials");
         return None;
     };
-    let paid = credentials.paid_by(&budget.account(ShareKey::of("credentials", Some(&key.namespace))));
-    paid.inspect_err(|error| tracing::warn!(secret = %key, %error, "keeping the previous credentials"))
-        .ok()
-        .map(Arc::new)
+    let bytes = credentials.memory_bytes();
+    match credentials_account(budget, &key).reserve(bytes) {
+        Ok(reservation) => Some(StoredCredentials::Loaded(Arc::new(credentials.paid_by(reservation)))),
+        Err(error) => {
+            tracing::warn!(secret = %key, %error, "keeping the previous credentials until the new ones fit");
+            Some(StoredCredentials::OverBudget { secret: Box::new(secret), bytes })
+        }
+    }
+}
+
+fn credentials_account(budget: &MemoryBudget, secret: &ObjectKey) -> MemoryAccount {
+    budget.account(ShareKey::of("credentials", Some(&secret.namespace)))
 }
 
 /// Parses a resource version. Versions of the same object are increasing numbers, which Kubernetes guarantees since

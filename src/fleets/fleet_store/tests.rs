@@ -270,14 +270,48 @@ fn deleted_or_invalid_credentials_secret_keeps_the_previous_values() {
 #[test]
 fn credentials_pay_for_their_texts_to_redact_while_they_exist() {
     let texts: Vec<_> = (0..100_000).map(|number| format!("{number:06}")).collect();
-    let secret = serde_json::from_value(json!({
-  "metadata": {"namespace": "shop", "name": "a", "ownerReferences": [{"apiVersion": "opamp.dev/v1alpha1", "kind": "AgentFleet", "name": "edge", "uid": "1"}]},
-  "data": {"redacted.json": k8s_openapi::ByteString(json!(texts).to_string().into())},
- })).unwrap();
+    let owner = json!({"apiVersion": "opamp.dev/v1alpha1", "kind": "AgentFleet", "name": "edge", "uid": "1"});
+    let metadata = json!({"namespace": "shop", "name": "a", "ownerReferences": [owner]});
+    let data = json!({"redacted.json": k8s_openapi::ByteString(json!(texts).to_string().into())});
+    let secret: Secret = serde_json::from_value(json!({"metadata": metadata, "data": data})).unwrap();
     let (budget, mut kept) = (MemoryBudget::unlimited(), None);
-    let allocated = allocation_counter::measure(|| kept = parse_credentials(&secret, &budget)).bytes_current;
+    let allocated = allocation_counter::measure(|| kept = load_credentials(secret.clone(), &budget)).bytes_current;
     assert!(budget.used() >= usize::try_from(allocated).unwrap(), "{} for {allocated}", budget.used());
     drop(kept);
     assert_eq!(budget.used(), 0);
-    assert_eq!(parse_credentials(&secret, &MemoryBudget::new(1 << 20)), None);
+}
+
+#[test]
+fn credentials_that_did_not_fit_are_loaded_once_there_is_room() {
+    let budget = MemoryBudget::new(1 << 20);
+    let mut store = FleetStore::new(&[None], budget.clone());
+    store.apply(&None, Event::Apply(guard(fleet(1, &json!(null)))));
+    store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 1, "one")));
+    store.take_changes();
+    let mut others = budget.account(ShareKey::default()).empty();
+    others.record(1 << 20);
+    store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 2, "two")));
+    assert!(!store.retry_credentials());
+    assert_eq!(token(&store).as_deref(), Some("one"));
+    drop(others);
+    assert!(store.retry_credentials());
+    assert_eq!(token(&store).as_deref(), Some("two"));
+}
+
+#[test]
+fn deleted_fleet_is_not_served_while_a_finalizer_keeps_it() {
+    let mut deleted = fleet(2, &offering("one", 1));
+    deleted.metadata.deletion_timestamp = serde_json::from_value(json!("2026-11-29T00:00:00Z")).unwrap();
+    for (case, events) in [
+        ("watched", vec![Event::Apply(guard(deleted.clone()))]),
+        ("listed", vec![Event::Init, Event::InitApply(guard(deleted.clone())), Event::InitDone]),
+    ] {
+        let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
+        store.apply(&None, Event::Apply(guard(fleet(1, &offering("one", 1)))));
+        store.take_changes();
+        for event in events {
+            store.apply(&None, event);
+        }
+        assert_eq!(store.take_changes().map(|fleets| fleets.len()), Some(0), "{case}");
+    }
 }

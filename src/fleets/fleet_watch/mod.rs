@@ -21,7 +21,7 @@ use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use tokio::{
     sync::{mpsc, watch},
     task::spawn_blocking,
-    time::timeout,
+    time::{interval, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -49,8 +49,7 @@ const READ_CONCURRENCY: Concurrency = Concurrency { client: 4, namespace: 4, tot
 const QUICK_ATTEMPTS: u32 = 20;
 /// The pause between later attempts, so that a permanently missing Secret does not keep the API server busy.
 const SLOW_RETRY_DELAY: Duration = Duration::from_secs(10);
-
-/// The pause after a revision did not fit into the memory.
+/// The pause after a revision or credentials did not fit into the memory.
 const OVER_BUDGET_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Timeout for one read.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -235,6 +234,7 @@ impl FleetWatcher {
             .ready_chunks(MAX_EVENTS_PER_SNAPSHOT);
         let mut reads = FuturesUnordered::new();
         let mut fleets = FuturesUnordered::new();
+        let mut retries = interval(OVER_BUDGET_RETRY_DELAY);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -246,6 +246,11 @@ impl FleetWatcher {
                 Some(events) = credentials.next() => {
                     for (part, event) in events {
                         self.store.apply_credentials(&part, event);
+                    }
+                }
+                _ = retries.tick() => {
+                    if !self.store.retry_credentials() {
+                        continue;
                     }
                 }
                 Some((key, result)) = reads.next(), if !reads.is_empty() => self.finish_read(&key, result),
