@@ -7,6 +7,9 @@
 //! other clients of its namespace leave. So one tenant can use an idle server, but never all of it: there is always
 //! room for the next one. Switches share their packet buffers in this way (Choudhury and Hahne, "Dynamic queue length
 //! thresholds", 1998). The budget never takes back what it has granted.
+//!
+//! A share shrinks when others grow. It must not shrink to what its owner already holds, or the owner's agents could not
+//! send another message. So each grant comes with a margin, which others cannot take either.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -26,6 +29,9 @@ const CLIENT_PERCENT: usize = 95;
 /// share can still report. The rest must hold a few large messages of the namespace's other clients.
 const CLIENT_PERCENT_IN_TRANSIT: usize = 97;
 
+/// The margin of a client or a namespace, as a percentage of what it holds.
+const MARGIN_PERCENT: usize = 5;
+
 /// Error returned when memory is not granted. The text is for users, and names nothing of other tenants.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("its share of the operator's memory is used up; use less, or raise the memory limit of the operator")]
@@ -38,34 +44,81 @@ pub struct MemoryBudget(Arc<Mutex<Ledger>>);
 #[derive(Debug)]
 struct Ledger {
     limit: usize,
+    /// The bytes of all reservations.
     used: usize,
-    /// The bytes of each client and of each namespace, by its digest in [`ShareKey`].
-    used_by: HashMap<u64, usize>,
+    /// The claims of all namespaces.
+    claimed: usize,
+    /// The holding of each client and of each namespace, by its digest in [`ShareKey`].
+    holdings: HashMap<u64, Holding>,
     refusals: u64,
 }
 
+/// The part of the budget that belongs to a client or a namespace, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Holding {
+    /// The reservations of a client, or the claims of a namespace's clients.
+    held: usize,
+    /// The share never falls below this: what is held and its margin, as far as the share has covered them.
+    guaranteed: usize,
+}
+
+impl Holding {
+    fn new(held: usize, share: usize) -> Self {
+        Self { held, guaranteed: held.saturating_add(held / 100 * MARGIN_PERCENT).min(share) }
+    }
+
+    /// Returns what others cannot take.
+    fn claim(self) -> usize {
+        self.held.max(self.guaranteed)
+    }
+
+    /// Returns the share, if others claim `by_others` of `total`.
+    fn share(self, total: usize, by_others: usize, percent: usize) -> usize {
+        (total.saturating_sub(by_others) / 100 * percent).max(self.guaranteed)
+    }
+}
+
+/// The most that a client and its namespace may hold, with messages in transit.
+struct Shares {
+    namespace: usize,
+    client: usize,
+}
+
 impl Ledger {
-    fn used_by(&self, digest: u64) -> usize {
-        self.used_by.get(&digest).copied().unwrap_or_default()
+    fn holding(&self, digest: u64) -> Holding {
+        self.holdings.get(&digest).copied().unwrap_or_default()
+    }
+
+    fn set_holding(&mut self, digest: u64, holding: Holding) {
+        match holding.held {
+            0 => self.holdings.remove(&digest),
+            _ => self.holdings.insert(digest, holding),
+        };
+    }
+
+    fn shares(&self, key: ShareKey) -> Shares {
+        let (client, namespace) = (self.holding(key.client), self.holding(key.namespace));
+        let namespace_share = namespace.share(self.limit, self.claimed - namespace.claim(), NAMESPACE_PERCENT);
+        let client_share = client.share(namespace_share, namespace.held - client.claim(), CLIENT_PERCENT_IN_TRANSIT);
+        Shares { namespace: namespace_share, client: client_share }
     }
 
     /// Returns how many more bytes a client may take.
     fn room(&self, key: ShareKey, client_percent: usize) -> usize {
-        let (client, namespace) = (self.used_by(key.client), self.used_by(key.namespace));
-        let namespace_share = self.limit.saturating_sub(self.used - namespace) / 100 * NAMESPACE_PERCENT;
-        let client_share = namespace_share.saturating_sub(namespace - client) / 100 * client_percent;
-        client_share.saturating_sub(client)
+        let ceiling = self.shares(key).client / CLIENT_PERCENT_IN_TRANSIT * client_percent;
+        ceiling.saturating_sub(self.holding(key.client).held)
     }
 
     /// Replaces one reservation of a client with another.
     fn replace(&mut self, key: ShareKey, previous: usize, next: usize) {
+        let shares = self.shares(key);
+        let (old_client, old_namespace) = (self.holding(key.client), self.holding(key.namespace));
+        let client = Holding::new(old_client.held - previous + next, shares.client);
+        let namespace = Holding::new(old_namespace.held - old_client.claim() + client.claim(), shares.namespace);
+        self.set_holding(key.client, client);
+        self.set_holding(key.namespace, namespace);
+        self.claimed = self.claimed - old_namespace.claim() + namespace.claim();
         self.used = self.used - previous + next;
-        for digest in [key.client, key.namespace] {
-            match self.used_by(digest) - previous + next {
-                0 => self.used_by.remove(&digest),
-                bytes => self.used_by.insert(digest, bytes),
-            };
-        }
     }
 }
 
@@ -73,7 +126,7 @@ impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     #[must_use]
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Mutex::new(Ledger { limit, used: 0, used_by: HashMap::new(), refusals: 0 })))
+        Self(Arc::new(Mutex::new(Ledger { limit, used: 0, claimed: 0, holdings: HashMap::new(), refusals: 0 })))
     }
 
     /// Creates a budget that refuses nothing, for a program that works for one user.
@@ -120,6 +173,7 @@ impl MemoryAccount {
     pub fn unlimited() -> Self {
         MemoryBudget::unlimited().account(ShareKey::default())
     }
+
     /// Returns the client and its namespace.
     #[must_use]
     pub fn key(&self) -> ShareKey {
@@ -129,7 +183,7 @@ impl MemoryAccount {
     /// Returns the bytes of all reservations of the client.
     #[must_use]
     pub fn used(&self) -> usize {
-        self.budget.0.lock().used_by(self.key.client)
+        self.budget.0.lock().holding(self.key.client).held
     }
 
     /// Returns how many more bytes the client could keep now.
@@ -292,7 +346,8 @@ mod tests {
         let budget = MemoryBudget::new(LIMIT);
         let token = account(&budget, "shop", "token");
         let _all = take_all(&token);
-        assert_eq!(account(&budget, "shop", "other token").room(), (850_000 - 807_500) / 100 * 95);
+        // The first client and its margin have 97 % of 85 %.
+        assert_eq!(account(&budget, "shop", "other token").room(), (850_000 - 824_500) / 100 * 95);
         assert!(token.reserve_in_transit(850_000 * 2 / 100).is_ok());
     }
 
@@ -310,6 +365,38 @@ mod tests {
         let _third = honest.reserve(LIMIT / 3).unwrap();
         let _all: Vec<_> = (0..100).map(|client| take_all(&account(&budget, "shop", &client.to_string()))).collect();
         assert!(honest.room() > LIMIT / 100, "{}", honest.room());
+    }
+
+    #[test]
+    fn greedy_neighbours_leave_every_client_room_for_its_messages() {
+        for (case, neighbours) in [("another namespace", "shop"), ("the same namespace", "bank")] {
+            for held in [LIMIT / 10, LIMIT / 2, LIMIT / 4 * 3] {
+                let budget = MemoryBudget::new(LIMIT);
+                let honest = account(&budget, "bank", "token");
+                let _sessions = honest.reserve(held).unwrap();
+                let greedy = |client: usize| take_all(&account(&budget, neighbours, &client.to_string()));
+                let _all: Vec<_> = (0..100).map(greedy).collect();
+                assert!(honest.reserve_in_transit(held / 100 * 4).is_ok(), "{case}, {held} bytes");
+            }
+        }
+    }
+
+    #[test]
+    fn namespace_of_small_clients_has_room_for_a_new_one_beside_a_greedy_tenant() {
+        let budget = MemoryBudget::new(LIMIT);
+        let of_agent = |agent: usize| account(&budget, "bank", &agent.to_string()).reserve(1_000).unwrap();
+        let _sessions: Vec<_> = (0..600).map(of_agent).collect();
+        let _all: Vec<_> = (0..100).map(|client| take_all(&account(&budget, "shop", &client.to_string()))).collect();
+        assert!(account(&budget, "bank", "new").reserve(600_000 / 100 * 4).is_ok());
+    }
+
+    #[test]
+    fn exceeding_a_share_does_not_raise_it() {
+        let budget = MemoryBudget::new(LIMIT);
+        let token = account(&budget, "shop", "token");
+        let _all = take_all(&token);
+        token.empty().record(LIMIT);
+        assert_eq!(token.room(), 0);
     }
 
     #[test]
@@ -344,7 +431,7 @@ mod tests {
                 prop_assert_eq!(budget.used(), reservations.iter().map(|it| it.bytes).sum::<usize>());
             }
             drop(reservations);
-            prop_assert!(budget.0.lock().used_by.is_empty());
+            prop_assert!(budget.0.lock().holdings.is_empty());
         }
     }
 }
