@@ -5625,13 +5625,12 @@ spec:
     messageExpression: >-
       'only holders of the verb approve on agents.opamp.dev may set, change or remove spec.access, or delete an agent that is denied or revoked; '
       + request.userInfo.username + ' is not one. See: kubectl auth can-i approve agents.opamp.dev -n ' + request.namespace
-  # Otherwise an editor could start the deletion before a denial, and complete it afterwards.
+  # The denial would end with the object, and any editor can complete a deletion that a finalizer holds up.
   - expression: >-
-      request.operation != 'UPDATE' || !has(oldObject.metadata.deletionTimestamp) || !(variables.was in ['Denied', 'Revoked']) ||
-      oldObject.metadata.?finalizers.orValue([]).all(finalizer, finalizer in object.metadata.?finalizers.orValue([])) ||
-      variables.isOperator || variables.mayApprove
+      request.operation != 'UPDATE' || !has(oldObject.metadata.deletionTimestamp) ||
+      variables.was in ['Denied', 'Revoked'] || !(variables.now in ['Denied', 'Revoked'])
     reason: Forbidden
-    message: only holders of the verb approve on agents.opamp.dev may remove a finalizer from a deleted Agent that is denied or revoked
+    message: this Agent is being deleted, so a denial or revocation would not last; remove its metadata.finalizers, then try again
   # The label passes a revocation on to this Agent.
   - expression: >-
       (object == null ? '' : object.metadata.?labels[?'opamp.dev/predecessor'].orValue('')) ==

@@ -147,10 +147,20 @@ async fn editor_cannot_undo_a_denial_with_a_deletion_that_began_earlier() {
     cluster.create(EDITOR, 1, None, &[]).expect("an editor may create");
     cluster.patch(EDITOR, 1, r#"{"metadata": {"finalizers": ["example.com/a"]}}"#).expect("and add a finalizer");
     cluster.0.kubectl(&["-n", "telemetry", "delete", "agent", &name(1), "--wait=false", EDITOR], "");
-    cluster.patch(APPROVER, 1, r#"{"spec": {"access": "Denied"}}"#).expect("an approver may deny");
-    let release = r#"{"metadata": {"finalizers": null}}"#;
-    assert_refused("complete the deletion", cluster.patch(EDITOR, 1, release));
-    cluster.patch(APPROVER, 1, release).expect("an approver may complete it");
+    let refusal = cluster.patch(APPROVER, 1, r#"{"spec": {"access": "Denied"}}"#).expect_err("it would not last");
+    assert!(refusal.contains("remove its metadata.finalizers"), "{refusal}");
+}
+
+#[tokio::test]
+async fn foreground_deletion_of_a_denied_agent_can_finish() {
+    let cluster = Cluster::with_roles("cluster-wide.yaml").await;
+    cluster.create(APPROVER, 1, Some("Denied"), &[]).expect("an approver may deny");
+    let delete = ["-n", "telemetry", "delete", "agent", &name(1), "--cascade=foreground", "--wait=false", APPROVER];
+    cluster.0.kubectl(&delete, "");
+    // Like the garbage collector, the editor lacks the verb `approve`.
+    let released = cluster.patch(EDITOR, 1, r#"{"metadata": {"finalizers": null}}"#);
+    let is_gone = cluster.0.try_kubectl(&["-n", "telemetry", "get", "agent", &name(1)], "").is_err();
+    assert!(is_gone, "{released:?}");
 }
 
 /// A Secret of this type, for the token of an account that may approve.
