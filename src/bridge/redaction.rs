@@ -63,8 +63,6 @@ impl KnownSecrets {
 /// Returns a redactor for the client's enrollment token if the message quotes it. The operator keeps only the digest of a
 /// token, so it must test each word.
 pub fn quoted_token(message: &mut AgentToServer, principal: &Principal) -> SecretRedactor {
-    // The characters of a bearer token (RFC 6750, section 2.1).
-    let ends_a_word = |character: char| !character.is_ascii_alphanumeric() && !"-._~+/=".contains(character);
     let (mut token, mut remaining) = (None, MESSAGE_BYTES);
     for_each_text(message, |text| {
         let Some(less) = remaining.checked_sub(text.len().min(2 * END_BYTES)) else { return };
@@ -74,12 +72,20 @@ pub fn quoted_token(message: &mut AgentToServer, principal: &Principal) -> Secre
         } else {
             [truncate(text, END_BYTES), last_bytes(text, END_BYTES)]
         };
-        let mut words = ends.into_iter().flat_map(|end| end.split(ends_a_word));
+        let mut words = ends.into_iter().flat_map(words_of);
         if let Some(word) = words.find(|word| principal.has_token(word)) {
             token = Some(word.to_owned());
         }
     });
     SecretRedactor::of_patterns(token.as_deref().into_iter())
+}
+
+/// Splits a text in two ways: at everything that RFC 6750 (section 2.1) excludes from a token, and only at spaces, quotes
+/// and brackets, because the operator also accepts tokens with other signs.
+fn words_of(text: &str) -> impl Iterator<Item = &str> {
+    let strictly = |character: char| !character.is_ascii_alphanumeric() && !"-._~+/=".contains(character);
+    let loosely = |character: char| !character.is_ascii_graphic() || r#""'[]"#.contains(character);
+    text.split(strictly).chain(text.split(loosely))
 }
 
 /// Redacts all status texts and errors of a message. The work does not grow with the size of the texts.
@@ -141,13 +147,19 @@ mod tests {
 
     #[test]
     fn token_of_the_client_is_found_in_its_error() {
-        const TOKEN: &str = "0123456789-abcdef=";
-        let proof = Proof::Secret { namespace: "shop".into(), digest: PresentedCredential::Token(TOKEN).digest() };
-        let principal = Principal { proof, ..Principal::anonymous() };
-        let error = format!("headers [Bearer {TOKEN}] for 0123456789-abcdeg=");
-        let mut message = AgentToServer { health: Some(unhealthy(error.clone())), ..AgentToServer::default() };
-        let redactor = quoted_token(&mut message, &principal);
-        assert_eq!(redactor.redact(&error), "headers [Bearer [redacted]] for 0123456789-abcdeg=");
+        for (token, before, after) in [
+            ("0123456789-abcdef=", "headers [Bearer ", "] for 0123456789-abcdeg="),
+            ("0123456789-abcdef=", "token:", ", refused"),
+            ("Pa$s:0123456789!@#", "headers [Bearer ", "]"),
+        ] {
+            let digest = PresentedCredential::Token(token).digest();
+            let principal =
+                Principal { proof: Proof::Secret { namespace: "shop".into(), digest }, ..Principal::anonymous() };
+            let error = format!("{before}{token}{after}");
+            let mut message = AgentToServer { health: Some(unhealthy(error.clone())), ..AgentToServer::default() };
+            let redactor = quoted_token(&mut message, &principal);
+            assert_eq!(redactor.redact(&error), format!("{before}[redacted]{after}"));
+        }
     }
 
     #[test]
