@@ -20,7 +20,8 @@ const TOO_MUCH: usize = (4 << 20) + 1_024;
 
 /// An operator with five honest agents that must not notice anything.
 pub(super) async fn bystanders(scenario: &Scenario) -> (Operator, Swarm) {
-    let operator = scenario.operator().await;
+    // The chart's limit. The default is that of the container in which the tests run.
+    let operator = scenario.operator_with(&["--memory-limit=1073741824"]).await;
     scenario.apply(&[fleet("edge").build()]);
     let swarm = agents(5, "edge").with("-heartbeat", "1s").start(&operator.websocket());
     scenario.fleet_counts("edge", &[("connected", 5)], SOON).await;
