@@ -12,8 +12,11 @@ use arc_swap::ArcSwap;
 use http::{HeaderMap, header::AUTHORIZATION};
 use jiff::Timestamp;
 use kube::Client;
-use opamp::time::Now;
-use opamp_server::{ConnectionRefusal, Peer};
+use opamp::{shares::ShareKey, time::Now};
+use opamp_server::{
+    ConnectionRefusal, Peer,
+    work::{Concurrency, FairQueue},
+};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use rustls_pki_types::CertificateDer;
@@ -45,6 +48,9 @@ use crate::{
 /// times causes one event.
 const EVENT_INTERVAL: Duration = Duration::from_secs(300);
 
+/// Tenants choose the keys of client CAs, so a chain can take milliseconds. Chains get at most one thread.
+const VERIFICATION_CONCURRENCY: Concurrency = Concurrency { client: 1, namespace: 1, total: 1 };
+
 /// A snapshot of the credentials in Secrets.
 #[derive(Debug, Default)]
 pub(super) struct CredentialSnapshot {
@@ -64,6 +70,8 @@ pub struct Authenticator {
     /// Locked only during a lookup.
     pub(super) failures: Mutex<FailureLimiter>,
     reviews: TokenReviewer,
+    /// The turns in which the chains of client CAs are verified, for each address.
+    verifications: FairQueue,
     pub(super) audit_log: AccessAuditLog,
     /// Limits the events by fleet and reason.
     pub(super) event_limiter: LogLimiter<(String, &'static str), ()>,
@@ -102,6 +110,7 @@ impl Authenticator {
             credentials: ArcSwap::default(),
             failures: Mutex::default(),
             reviews: TokenReviewer::new(client, metrics.clone()),
+            verifications: FairQueue::new(VERIFICATION_CONCURRENCY),
             audit_log: AccessAuditLog::default(),
             event_limiter: LogLimiter::new(EVENT_INTERVAL, MAX_KINDS),
             metrics,
@@ -227,7 +236,13 @@ impl Authenticator {
             Err(error) => (Method::Unknown, Err(error.into())),
             Ok(Some(credential)) => self.identify_by_authorization(&credential, peer.address, now).await,
             Ok(None) => {
-                let result = issued.or_else(|error| self.try_client_cas(chain, error, now.wall));
+                let result = match issued {
+                    Err(error) if self.may_be_of_a_client_ca(chain, error) => {
+                        let turn = ShareKey::of(&peer.address.ip().to_string(), None);
+                        self.verifications.run(turn, || self.try_client_cas(chain, error, now.wall)).await
+                    }
+                    result => result,
+                };
                 (Method::ClientCertificate, result.map_err(|error| AuthenticationError::from(error).into()))
             }
         }
@@ -250,18 +265,21 @@ impl Authenticator {
         }))
     }
 
-    /// Identifies the holder of a certificate from a CA that a fleet names. `error` says why it is invalid as an issued
+    /// Returns whether a chain claims to be from a CA that a fleet names. `error` says why it is invalid as an issued
     /// certificate. An invalid certificate of a known issuer stays invalid, even if a fleet names that issuer.
-    pub(super) fn try_client_cas(
+    pub(super) fn may_be_of_a_client_ca(&self, chain: &[CertificateDer<'_>], error: ClientCertificateError) -> bool {
+        // The usage is checked before the issuer, and only the operator's certificates need an extended key usage.
+        matches!(error, ClientCertificateError::Untrusted | ClientCertificateError::Usage)
+            && self.credentials.load().authorities.is_named_by(chain)
+    }
+
+    /// Identifies the holder of a certificate from a CA that a fleet names. Returns `error` if none has issued it.
+    fn try_client_cas(
         &self,
         chain: &[CertificateDer<'_>],
         error: ClientCertificateError,
         now: Timestamp,
     ) -> Result<Arc<Principal>, ClientCertificateError> {
-        // The usage is checked before the issuer, and only the operator's certificates need an extended key usage.
-        if !matches!(error, ClientCertificateError::Untrusted | ClientCertificateError::Usage) {
-            return Err(error);
-        }
         match self.credentials.load().authorities.identify(chain, &self.trust.snapshot(), now) {
             Err(ClientCertificateError::Untrusted) => Err(error),
             result => result.map(Arc::new),

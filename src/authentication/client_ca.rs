@@ -1,7 +1,10 @@
 //! Client certificates from the CAs that fleets name. The holder of such a certificate may join that fleet. Names in
 //! the certificate are ignored.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
@@ -23,9 +26,12 @@ use crate::{
     fleets::FleetEntry,
 };
 
-/// Maximum number of intermediate certificates that are used. The verifier tries every order of them, before the client
-/// is authenticated: four make at most 65 paths, but eight would make 110,000.
+/// Maximum number of intermediate certificates that are used. Each costs a signature check.
 const MAX_INTERMEDIATES: usize = 4;
+
+/// Maximum number of one namespace's CAs that are tried for a chain. A tenant can give any number of CAs the same name.
+/// Three cover a rotation, even if the certificates have no key identifiers.
+const MAX_CANDIDATES: usize = 3;
 
 /// The CA certificates of one Secret, or why it has none.
 pub(super) type CaCertificates = Result<Vec<Arc<TrustedIssuer>>, String>;
@@ -49,6 +55,27 @@ pub(super) struct FleetCa {
     pub issuer: Arc<TrustedIssuer>,
 }
 
+/// The certificates of a client that can be part of a path. The first one is the client's own.
+struct Chain<'a>(Vec<EndEntityCert<'a>>);
+
+impl<'a> Chain<'a> {
+    /// Keeps one intermediate certificate of each name. The verifier would try every order of those with the same name.
+    fn new(certificates: &'a [CertificateDer<'a>]) -> Option<Self> {
+        let (first, others) = certificates.split_first()?;
+        let mut chain = vec![EndEntityCert::try_from(first).ok()?];
+        for certificate in others.iter().take(MAX_INTERMEDIATES).filter_map(|it| EndEntityCert::try_from(it).ok()) {
+            if chain[1..].iter().all(|known| known.subject() != certificate.subject()) {
+                chain.push(certificate);
+            }
+        }
+        Some(Self(chain))
+    }
+
+    fn names(&self, ca: &FleetCa) -> bool {
+        self.0.iter().any(|certificate| certificate.issuer() == &*ca.issuer.anchor.subject)
+    }
+}
+
 /// The CAs of all fleets in order of precedence. A CA that several fleets name occurs once for each.
 #[derive(Debug, Default)]
 pub(super) struct ClientCas(Vec<FleetCa>);
@@ -61,21 +88,48 @@ impl ClientCas {
         Self(cas)
     }
 
+    /// Returns whether the client's certificates name one of the CAs as their issuer. Checks no signature.
+    pub(super) fn is_named_by(&self, certificates: &[CertificateDer<'_>]) -> bool {
+        Chain::new(certificates).is_some_and(|chain| self.0.iter().any(|ca| chain.names(ca)))
+    }
+
+    /// Returns the CAs that may have issued the chain, in order of precedence.
+    fn candidates(&self, chain: &Chain<'_>, trust: &TrustSnapshot, now: Timestamp) -> Vec<&FleetCa> {
+        // If a fleet could name the operator's own CA, revoked certificates would become valid again.
+        let is_usable = |ca: &FleetCa| ca.issuer.fields.is_valid_at(now) && !trust.trusts(&ca.issuer.fields.key);
+        let mut named: Vec<_> = self.0.iter().enumerate().filter(|(_, ca)| chain.names(ca) && is_usable(ca)).collect();
+
+        // Key identifiers tell CAs of the same name apart. They are only a hint, so the other CAs come second.
+        let fields = chain.0.iter().filter_map(|certificate| CertificateFields::read(&certificate.der()).ok());
+        let hints: Vec<_> = fields.filter_map(|fields| fields.authority_key_identifier).collect();
+        named.sort_by_key(|(_, ca)| ca.issuer.fields.subject_key_identifier.is_none_or(|key| !hints.contains(&key)));
+
+        let mut chosen = BTreeMap::new();
+        let mut by_namespace: BTreeMap<&str, Vec<&CertificateFields>> = BTreeMap::new();
+        for (precedence, ca) in named {
+            let known = by_namespace.entry(&ca.fleet.namespace).or_default();
+            if known.len() < MAX_CANDIDATES && !known.contains(&&ca.issuer.fields) {
+                known.push(&ca.issuer.fields);
+                chosen.insert(precedence, ca);
+            }
+        }
+        chosen.into_values().collect()
+    }
+
     /// Identifies the holder of the first certificate of the chain. The client has proved in the TLS handshake that it
     /// has the private key. Rejects the client if two namespaces have named its CAs at the same time.
     pub(super) fn identify(
         &self,
-        chain: &[CertificateDer<'_>],
+        certificates: &[CertificateDer<'_>],
         trust: &TrustSnapshot,
         now: Timestamp,
     ) -> Result<Principal, ClientCertificateError> {
-        let (chain, mut error) = (&chain[..chain.len().min(1 + MAX_INTERMEDIATES)], ClientCertificateError::Untrusted);
-        let fields = chain.first().and_then(|first| CertificateFields::read(first).ok()).ok_or(error)?;
-        let parsed: Vec<_> = chain.iter().filter_map(|certificate| EndEntityCert::try_from(certificate).ok()).collect();
-        let candidates = self.0.iter().filter(|ca| parsed.iter().any(|it| it.issuer() == &*ca.issuer.anchor.subject));
-        // If a fleet could name the operator's own CA, revoked certificates would become valid again.
-        let mut candidates = candidates.filter(|ca| !trust.trusts(&ca.issuer.fields.key));
-        let verify = |ca: &FleetCa| ca.issuer.verify(chain, KeyUsage::client_auth(), now);
+        let mut error = ClientCertificateError::Untrusted;
+        let fields = certificates.first().and_then(|first| CertificateFields::read(first).ok()).ok_or(error)?;
+        let chain = Chain::new(certificates).ok_or(error)?;
+        let mut candidates = self.candidates(&chain, trust, now).into_iter();
+        let path: Vec<_> = chain.0.iter().map(|certificate| certificate.der()).collect();
+        let verify = |ca: &FleetCa| ca.issuer.verify(&path, KeyUsage::client_auth(), now);
         let (FleetCa { owned_since, fleet, issuer }, expires) = loop {
             let ca = candidates.next().ok_or(error)?;
             match verify(ca) {

@@ -20,8 +20,11 @@ impl ClientCertificates for Authenticator {
     ) -> Result<(), CertificateFault> {
         let now = opamp_server::now();
         let chain: Vec<_> = iter::once(end_entity).chain(intermediates).map(|it| it.as_ref().into()).collect();
-        let issued = self.identify_issued_certificate(&chain, now.wall);
-        let Err(error) = issued.or_else(|error| self.try_client_cas(&chain, error, now.wall)) else { return Ok(()) };
+        let Err(error) = self.identify_issued_certificate(&chain, now.wall) else { return Ok(()) };
+        // A handshake cannot wait for a turn, so only the request verifies such a chain.
+        if self.may_be_of_a_client_ca(&chain, error) {
+            return Ok(());
+        }
         let alert = match error {
             ClientCertificateError::Expired | ClientCertificateError::Superseded => return Ok(()),
             ClientCertificateError::Untrusted | ClientCertificateError::Ambiguous => CertificateFault::UnknownAuthority,

@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use time::OffsetDateTime;
-use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer as _};
+use x509_parser::{
+    certificate::X509Certificate,
+    extensions::{GeneralName, ParsedExtension, X509Extension},
+    prelude::FromDer as _,
+};
 
 use super::{key::KeyId, serial::Serial};
 
@@ -22,6 +26,10 @@ pub struct CertificateFields {
     pub key: KeyId,
     /// SHA-256 of the issuer's name.
     pub issuer_name: KeyId,
+    /// SHA-256 of the subject key identifier, if there is one (RFC 5280 §4.2.1.2).
+    pub subject_key_identifier: Option<KeyId>,
+    /// SHA-256 of the authority key identifier, if there is one (RFC 5280 §4.2.1.1).
+    pub authority_key_identifier: Option<KeyId>,
     /// The start of the validity period.
     pub not_before: Timestamp,
     /// The end of the validity period.
@@ -61,10 +69,21 @@ impl CertificateFields {
             // An external enum. Other types of names are ignored.
             _ => None,
         };
+        let extensions = || certificate.extensions().iter().map(X509Extension::parsed_extension);
+        let subject_key = extensions().find_map(|extension| match extension {
+            ParsedExtension::SubjectKeyIdentifier(identifier) => Some(identifier),
+            _ => None,
+        });
+        let authority_key = extensions().find_map(|extension| match extension {
+            ParsedExtension::AuthorityKeyIdentifier(authority) => authority.key_identifier.as_ref(),
+            _ => None,
+        });
         Some(Self {
             serial: Serial::from_der(certificate.raw_serial())?,
             key: KeyId::from_spki(certificate.public_key().raw),
             issuer_name: KeyId::from_spki(certificate.issuer().as_raw()),
+            subject_key_identifier: subject_key.map(|identifier| KeyId::from_spki(identifier.0)),
+            authority_key_identifier: authority_key.map(|identifier| KeyId::from_spki(identifier.0)),
             not_before: Timestamp::from_second(validity.not_before.timestamp()).ok()?,
             not_after: Timestamp::from_second(validity.not_after.timestamp()).ok()?,
             uris: names.iter().flat_map(|names| &names.value.general_names).filter_map(uri).collect(),

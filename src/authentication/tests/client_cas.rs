@@ -14,7 +14,11 @@ use crate::{
 
 /// Starts with a Secret in `telemetry` and one in `bank`, which no fleet names yet.
 async fn bench(telemetry: &Ca, bank: &Ca) -> TestAuthenticator {
-    let secret = |namespace, ca: &Ca| secret(namespace, "ca", "Opaque", &json!({}), &json!({"ca.crt": ca.pem}));
+    bench_with(&telemetry.pem, &bank.pem).await
+}
+
+async fn bench_with(telemetry: &str, bank: &str) -> TestAuthenticator {
+    let secret = |namespace, pem: &str| secret(namespace, "ca", "Opaque", &json!({}), &json!({"ca.crt": pem}));
     TestAuthenticator::new(Vec::new(), vec![secret("telemetry", telemetry), secret("bank", bank)]).await
 }
 
@@ -58,4 +62,45 @@ async fn namespace_keeps_its_ca_while_its_fleet_is_deleted() {
     assert!(why.starts_with("another namespace named CA") && !why.contains("telemetry"), "{why}");
     name_cas(&bench, &["bank", "telemetry"], 2).await;
     assert!(bench.authenticate(&agent).await.starts_with("ca:telemetry/"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cas_with_the_same_name_cost_a_chain_few_signature_checks() {
+    let bundle: String = (0..64).map(|_| Ca::new("same").pem).collect();
+    let bench = bench_with(&bundle, "").await;
+    name_cas(&bench, &["telemetry"], 0).await;
+    let stranger = Ca::new("same");
+    let mut chain = vec![stranger.client(|_| {})];
+    chain.extend((0..20).map(|_| stranger.below("same").certificate));
+    let cost = async |bench: &TestAuthenticator, chain| {
+        let started = cpu_time::ThreadTime::now();
+        assert_eq!(bench.authenticate(&client().with(chain)).await, "401");
+        started.elapsed()
+    };
+    let single = bench_with(&Ca::new("same").pem, "").await;
+    name_cas(&single, &["telemetry"], 0).await;
+    let one_check = cost(&single, &chain[..1]).await;
+    // Three CAs and two paths make six checks. All CAs and all orders of four intermediates would make 4,160.
+    let all = cost(&bench, &chain).await;
+    assert!(all < 60 * one_check, "{all:?}, one check takes {one_check:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_identifier_finds_a_ca_among_many_of_the_same_name() {
+    let cas: Vec<_> = (0..10).map(|_| Ca::new("same")).collect();
+    let bench = bench_with(&cas.iter().map(|ca| &*ca.pem).collect::<String>(), "").await;
+    name_cas(&bench, &["telemetry"], 0).await;
+    for ca in &cas {
+        let certificate = ca.client(|parameters| parameters.use_authority_key_identifier_extension = true);
+        assert!(bench.authenticate(&client().with(&[certificate])).await.starts_with("ca:telemetry/"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cas_of_the_same_name_in_another_namespace_displace_none() {
+    let own = Ca::new("same");
+    let bench = bench_with(&own.pem, &(0..10).map(|_| Ca::new("same").pem).collect::<String>()).await;
+    name_cas(&bench, &["bank"], 0).await;
+    name_cas(&bench, &["bank", "telemetry"], 1).await;
+    assert!(bench.authenticate(&client().with(&[own.client(|_| {})])).await.starts_with("ca:telemetry/"));
 }
