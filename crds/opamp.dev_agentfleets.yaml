@@ -122,7 +122,8 @@ spec:
                       properties:
                         caFrom:
                           description: |-
-                            The CA certificates that verify the sink, in PEM format.
+                            The CA certificates that verify the sink, in PEM format, at most
+                            256 KiB.
                             Default: those of the operator's system; its image contains none.
                           properties:
                             configMapKeyRef:
@@ -179,6 +180,7 @@ spec:
                           description: |-
                             Additional headers of each request, at most 8. The sink gets them, not
                             the agents. The operator reads changed values within 30 seconds.
+                            A value from a Secret may have at most 8 KiB.
                           items:
                             description: An HTTP header.
                             properties:

@@ -35,12 +35,14 @@ pub struct SinkSpec {
     #[x_kube(validation = Rule::new("self.matches('^https?://[^/?#@[:space:]]+(/[^#[:space:]]*)?$')")
         .message("url: must be an http or https URL such as http://discovery.telemetry.svc/events, without user or fragment"))]
     pub url: String,
-    /// The CA certificates that verify the sink, in PEM format.
+    /// The CA certificates that verify the sink, in PEM format, at most
+    /// 256 KiB.
     /// Default: those of the operator's system; its image contains none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_from: Option<CaSource>,
     /// Additional headers of each request, at most 8. The sink gets them, not
     /// the agents. The operator reads changed values within 30 seconds.
+    /// A value from a Secret may have at most 8 KiB.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]

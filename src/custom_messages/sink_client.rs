@@ -28,6 +28,16 @@ use crate::{
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for reading a Secret or ConfigMap. It leaves time for a request with the previous values.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of a header's value from a Secret in bytes. The API server has the same limit for a literal value.
+const MAX_HEADER_BYTES: usize = 8 << 10;
+/// Maximum size of the CA certificates in bytes. The bundle of a Linux distribution fits.
+const MAX_CA_BYTES: usize = 256 << 10;
+/// hyper's buffer for one connection in bytes. It limits the head of a response.
+const BUFFER_BYTES: usize = 16 << 10;
+/// The most memory that a client keeps, in bytes: eight headers, and the names and keys of its CAs.
+pub const CLIENT_BYTES: usize = 8 * MAX_HEADER_BYTES + MAX_CA_BYTES;
+/// The memory of one connection in bytes: the buffers of hyper, and those of TLS.
+pub const CONNECTION_BYTES: usize = 2 * BUFFER_BYTES + (16 << 10);
 /// With these headers, a fleet could reach another virtual host, or hide a second request in the body.
 const RESERVED_HEADERS: [&str; 5] = ["host", "content-length", "transfer-encoding", "connection", "upgrade"];
 
@@ -82,6 +92,7 @@ impl SinkClient {
         let pool = legacy::Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
+            .http1_max_buf_size(BUFFER_BYTES)
             .build(HttpsConnector::from((tcp, tls)));
         Ok(Self { url, headers, request: Box::new(move |request| pool.request(request)) })
     }
@@ -118,6 +129,9 @@ impl SinkReferences<'_> {
                 Some(source) => self.secret(&source.secret_key_ref).await?,
                 None => header.value.clone().unwrap_or_default().into(),
             };
+            if header.value_from.is_some() && value.len() > MAX_HEADER_BYTES {
+                return Err(invalid("is longer than 8 KiB; shorten the value in its Secret"));
+            }
             let mut value = HeaderValue::try_from(value)
                 .map_err(|_| invalid("contains a line break or another control character"))?;
             value.set_sensitive(true);
@@ -140,6 +154,9 @@ impl SinkReferences<'_> {
                 Some(CaSource { config_map_key_ref: Some(key), .. }) => self.config_map(key).await?,
                 Some(_) | None => return Ok(builder.with_native_roots().map_err(|_| no_ca())?.with_no_client_auth()),
             };
+            if pem.len() > MAX_CA_BYTES {
+                return Err(SinkError::Invalid("caFrom is larger than 256 KiB; keep only the CAs of the sink".into()));
+            }
             roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).map_while(Result::ok));
             if roots.is_empty() {
                 return Err(no_ca());

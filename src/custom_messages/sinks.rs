@@ -1,12 +1,16 @@
 //! Delivers the messages of agents to the sinks of their fleets, and the replies to the agents.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use http::HeaderMap;
 use kube::{Client, runtime::reflector::ObjectRef};
 use opamp::{
     InstanceUid,
-    memory::MemoryBudget,
+    memory::{MemoryBudget, OverBudget, Reservation},
     messages::CustomMessage,
     shares::ShareKey,
     time::{Now, retry_delay},
@@ -28,7 +32,7 @@ use tokio::{
 use super::{
     cloud_event,
     quota::{LocalAgents, reserve},
-    sink_client::{SinkClient, SinkError},
+    sink_client::{CLIENT_BYTES, CONNECTION_BYTES, SinkClient, SinkError},
     sink_hosts::HostPattern,
 };
 use crate::{
@@ -46,6 +50,11 @@ const QUEUE_LIMIT: usize = 1_500;
 const MAX_AGE: Duration = Duration::from_secs(60);
 /// The concurrent requests to sinks. The client is a fleet.
 const REQUESTS: Concurrency = Concurrency { client: 2 * QUEUES, namespace: 8 * QUEUES, total: 32 * QUEUES };
+
+/// The concurrent reads of Secrets and ConfigMaps. Each can take a few megabytes.
+const LOADS: Concurrency = Concurrency { client: 2, namespace: 4, total: 8 };
+/// What a fleet pays for a sink in use, in bytes: its client, and for each queue a task, a channel and a connection.
+const SINK_BYTES: usize = CLIENT_BYTES + QUEUES * ((16 << 10) + CONNECTION_BYTES);
 
 const MAX_RETRIES: u32 = 5;
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -84,6 +93,7 @@ pub struct Sinks {
     parts: SinkDependencies,
     queues: Mutex<HashMap<SinkKey, SinkQueues>>,
     requests: FairQueue,
+    loads: FairQueue,
     warnings: LogLimiter<SinkKey, ()>,
     outcomes: Family<[(&'static str, &'static str); 1], Counter>,
 }
@@ -109,6 +119,7 @@ impl Sinks {
             parts,
             queues: Mutex::default(),
             requests: FairQueue::new(REQUESTS),
+            loads: FairQueue::new(LOADS),
             warnings: LogLimiter::new(WARNING_INTERVAL, MAX_KINDS),
             outcomes,
         })
@@ -121,7 +132,10 @@ impl Sinks {
             return self.count(SinkOutcome::Ignored);
         };
         let capability = message.capability.clone();
-        let queue = self.queue((fleet.uid.clone(), capability.clone()), spec, uid);
+        let Ok(queue) = self.queue(fleet, &capability, spec, uid) else {
+            self.count(SinkOutcome::QueueFull);
+            return self.warn(fleet, &capability, &format!("the namespace uses too many sinks: {OverBudget}"));
+        };
         let queued = |message| QueuedMessage { fleet: Arc::clone(fleet), uid, message, received: now() };
         if reserve(&self.parts.memory, share_key(fleet), message).is_none_or(|it| queue.try_send(queued(it)).is_err()) {
             self.count(SinkOutcome::QueueFull);
@@ -129,18 +143,45 @@ impl Sinks {
         }
     }
 
-    fn queue(self: &Arc<Self>, key: SinkKey, spec: &SinkSpec, uid: InstanceUid) -> mpsc::Sender<QueuedMessage> {
+    fn queue(
+        self: &Arc<Self>,
+        fleet: &FleetEntry,
+        capability: &str,
+        spec: &SinkSpec,
+        uid: InstanceUid,
+    ) -> Result<mpsc::Sender<QueuedMessage>, OverBudget> {
+        let (key, index) = ((fleet.uid.clone(), capability.to_owned()), usize::from(uid.as_bytes()[15]) % QUEUES);
         let mut queues = self.queues.lock();
-        if queues.get(&key).is_none_or(|known| known.spec != *spec) {
-            let fleets = self.parts.fleets.load();
-            let exists = |(uid, name): &SinkKey| fleets.iter().any(|it| it.uid == *uid && sink_of(it, name).is_some());
-            queues.retain(|other, _| *other != key && exists(other));
+        if let Some(known) = queues.get(&key).filter(|known| known.spec == *spec) {
+            return Ok(known.senders[index].clone());
         }
-        let queues = queues.entry(key).or_insert_with(|| {
-            let sink = Arc::new(Sink { all: Arc::clone(self), spec: spec.clone(), client: None.into() });
-            SinkQueues { spec: spec.clone(), senders: std::array::from_fn(|_| Arc::clone(&sink).start_queue()) }
-        });
-        queues.senders[usize::from(uid.as_bytes()[15]) % QUEUES].clone()
+        queues.remove(&key);
+        let payer = self.parts.memory.account(ShareKey::of("sinks", Some(&fleet.namespace)));
+        let reservation = payer.reserve(SINK_BYTES)?;
+        let sink = Sink { all: Arc::clone(self), spec: spec.clone(), client: None.into(), _reservation: reservation };
+        let sink = Arc::new(sink);
+        let senders: [_; QUEUES] = std::array::from_fn(|_| Arc::clone(&sink).start_queue());
+        let sender = senders[index].clone();
+        queues.insert(key, SinkQueues { spec: spec.clone(), senders });
+        Ok(sender)
+    }
+
+    /// Ends the sinks that no fleet declares any more, so that their memory returns to the budget. Never returns.
+    pub async fn remove_undeclared_regularly(self: Arc<Self>) {
+        loop {
+            sleep(RELOAD_INTERVAL).await;
+            self.remove_undeclared();
+        }
+    }
+
+    fn remove_undeclared(&self) {
+        let mut declared = HashSet::new();
+        let fleets = self.parts.fleets.load();
+        for fleet in fleets.iter() {
+            let with_sink = fleet.custom_capabilities.iter().filter(|declared| declared.sink.is_some());
+            declared.extend(with_sink.map(|declared| (fleet.uid.as_str(), declared.capability.as_str())));
+        }
+        self.queues.lock().retain(|(fleet, capability), _| declared.contains(&(fleet, capability)));
     }
 
     fn count(&self, outcome: SinkOutcome) {
@@ -185,6 +226,7 @@ struct Sink {
     spec: SinkSpec,
     /// The client, and when to load it again.
     client: tokio::sync::Mutex<Option<(LoadedClient, Instant)>>,
+    _reservation: Reservation,
 }
 
 impl Sink {
@@ -220,7 +262,7 @@ impl Sink {
     async fn attempt(&self, queued: &QueuedMessage, attributes: HeaderMap) -> Result<(), SinkError> {
         let QueuedMessage { fleet, uid, message, .. } = queued;
         let _turn = self.all.requests.turn(share_key(fleet)).await;
-        let client = self.client(&fleet.namespace).await?;
+        let client = self.client(fleet).await?;
         let response = timeout(REQUEST_TIMEOUT, client.post(attributes, message.data.clone())).await;
         let response = response.map_err(|_| SinkError::Unavailable("the sink did not answer in time".into()))??;
         self.all.count(SinkOutcome::Delivered);
@@ -240,12 +282,15 @@ impl Sink {
     }
 
     /// Returns the client. Keeps the previous one while the API server is unavailable.
-    async fn client(&self, namespace: &str) -> LoadedClient {
+    async fn client(&self, fleet: &FleetEntry) -> LoadedClient {
         let mut cached = self.client.lock().await;
         if let Some((client, _)) = cached.as_ref().filter(|(_, until)| Instant::now() < *until) {
             return client.clone();
         }
-        let loaded = SinkClient::load(&self.spec, namespace, &self.all.parts.hosts, &self.all.parts.client).await;
+        let turn = self.all.loads.turn(share_key(fleet)).await;
+        let parts = &self.all.parts;
+        let loaded = SinkClient::load(&self.spec, &fleet.namespace, &parts.hosts, &parts.client).await;
+        drop(turn);
         let client = match (loaded, cached.take()) {
             (Err(SinkError::Unavailable(_)), Some((Ok(previous), _))) => Ok(previous),
             (loaded, _) => loaded.map(Arc::new),

@@ -68,8 +68,8 @@ impl EchoServer {
     /// Returns a client whose API server has the objects for this server, and the notes of the published events.
     fn api_server(&self) -> (Client, mpsc::Receiver<String>) {
         let objects = json!({
-            "ca": {"data": {"own": self.pem, "other": certificate().1}},
-            "token": {"data": {"header": BASE64_STANDARD.encode("Bearer canary")}},
+            "ca": {"data": {"own": self.pem, "other": certificate().1, "large": "#".repeat(300_000)}},
+            "token": {"data": {"header": BASE64_STANDARD.encode("Bearer canary"), "large": "YWFh".repeat(3_000)}},
             "opamp-replica-b": {"metadata": {"annotations": {"opamp.dev/messages-address": self.address}}},
         });
         let (sender, notes) = mpsc::channel(9);
@@ -177,6 +177,8 @@ async fn forbidden_or_untrusted_sink_gets_no_request_and_an_event_names_the_caus
         ("/url", &format!("https://localhost:{}/", server.address.port()), "loopback or link-local"),
         ("/headers/1/name", "Host", "the header Host is not allowed"),
         ("/headers/0/valueFrom/secretKeyRef/key", "typo", "no Secret token with the key typo"),
+        ("/headers/0/valueFrom/secretKeyRef/key", "large", "the header Authorization is longer than 8 KiB"),
+        ("/caFrom/configMapKeyRef/key", "large", "caFrom is larger than 256 KiB"),
         ("/caFrom/configMapKeyRef/key", "other", "invalid peer certificate"),
     ];
     let running = cases.map(|(field, value, expected)| {
@@ -189,6 +191,37 @@ async fn forbidden_or_untrusted_sink_gets_no_request_and_an_event_names_the_caus
         assert!(note.contains(expected) && !note.contains("canary"), "{note}");
     }
     assert!(server.requests.lock().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn sinks_in_use_are_paid_for_until_their_fleet_is_gone() {
+    let (client, mut notes) = EchoServer::start(&[]).await.api_server();
+    let capabilities = ["a", "b"].map(|name| json!({"capability": name, "sink": {"url": "http://127.0.0.1:1/"}}));
+    let fleet = json!({
+        "metadata": {"namespace": "shop", "name": "edge", "uid": "1"},
+        "spec": {"selector": {}, "customCapabilities": capabilities},
+    });
+    let fleet = Arc::new(FleetEntry::new(&serde_json::from_value(fleet).unwrap(), Offering::NoRevision).unwrap());
+    // The share of a namespace has room for one sink.
+    let memory = MemoryBudget::new(3 << 19);
+    let parts = SinkDependencies {
+        publisher: Publisher::new(client.clone(), "a"),
+        client,
+        fleets: FleetCache::fixed(Vec::new(), Policy::default()),
+        hosts: Vec::new(),
+        agents: LocalAgents::new(Box::new(|_, _, _| Ok(())), memory.clone()),
+        memory: memory.clone(),
+    };
+    let sinks = Sinks::new(parts, &mut Registry::default());
+    for capability in ["a", "b"] {
+        let message = CustomMessage { capability: capability.into(), ..message("a") };
+        sinks.publish(Some(&fleet), InstanceUid::generate(), message);
+    }
+    let both = next(&mut notes).await + &next(&mut notes).await;
+    assert!(both.contains("capability b: the namespace uses too many sinks"), "{both}");
+    assert!(memory.used() > 0);
+    let _ = timeout(Duration::from_secs(31), sinks.remove_undeclared_regularly()).await;
+    assert_eq!(memory.used(), 0);
 }
 
 #[tokio::test]

@@ -59,6 +59,7 @@ pub(super) async fn start(
         agents: Arc::clone(&agents),
     };
     let sinks = Sinks::new(parts, registry);
+    tokio::spawn(Arc::clone(&sinks).remove_undeclared_regularly());
     serving.bridge.subscribe(Box::new(move |fleet, uid, message| {
         if let OneTimeMessage::Custom(message) = message {
             sinks.publish(fleet, uid, message);
