@@ -56,11 +56,11 @@ pub(super) struct FleetCa {
 }
 
 /// The certificates of a client that can be part of a path. The first one is the client's own.
-struct Chain<'a>(Vec<EndEntityCert<'a>>);
+pub(super) struct Chain<'a>(pub(super) Vec<EndEntityCert<'a>>);
 
 impl<'a> Chain<'a> {
     /// Keeps one intermediate certificate of each name. The verifier would try every order of those with the same name.
-    fn new(certificates: &'a [CertificateDer<'a>]) -> Option<Self> {
+    pub(super) fn new(certificates: &'a [CertificateDer<'a>]) -> Option<Self> {
         let (first, others) = certificates.split_first()?;
         let mut chain = vec![EndEntityCert::try_from(first).ok()?];
         for certificate in others.iter().take(MAX_INTERMEDIATES).filter_map(|it| EndEntityCert::try_from(it).ok()) {
@@ -94,7 +94,7 @@ impl ClientCas {
     }
 
     /// Returns the CAs that may have issued the chain, in order of precedence.
-    fn candidates(&self, chain: &Chain<'_>, trust: &TrustSnapshot, now: Timestamp) -> Vec<&FleetCa> {
+    pub(super) fn candidates(&self, chain: &Chain<'_>, trust: &TrustSnapshot, now: Timestamp) -> Vec<&FleetCa> {
         // If a fleet could name the operator's own CA, revoked certificates would become valid again.
         let is_usable = |ca: &FleetCa| ca.issuer.fields.is_valid_at(now) && !trust.trusts(&ca.issuer.fields.key);
         let mut named: Vec<_> = self.0.iter().enumerate().filter(|(_, ca)| chain.names(ca) && is_usable(ca)).collect();

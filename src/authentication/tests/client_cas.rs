@@ -1,14 +1,19 @@
 //! Tests that a tenant gains nothing by naming the client CA of another tenant.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::{TestAuthenticator, certificates::Ca, client, fleet, secret};
 use crate::{
-    certificates::{client_ca_owners::OWNERS_NAME, config_maps::config_map, tests::at},
+    authentication::client_ca::{Chain, ClientCas, FleetCa},
+    certificates::{
+        client_ca_owners::OWNERS_NAME, client_verifier::TrustedIssuer, config_maps::config_map, tests::at,
+        trust_store::TrustStore,
+    },
     kubernetes::ObjectKey,
 };
 
@@ -64,25 +69,20 @@ async fn namespace_keeps_its_ca_while_its_fleet_is_deleted() {
     assert!(bench.authenticate(&agent).await.starts_with("ca:telemetry/"));
 }
 
-#[tokio::test(start_paused = true)]
-async fn cas_with_the_same_name_cost_a_chain_few_signature_checks() {
-    let bundle: String = (0..64).map(|_| Ca::new("same").pem).collect();
-    let bench = bench_with(&bundle, "").await;
-    name_cas(&bench, &["telemetry"], 0).await;
-    let stranger = Ca::new("same");
-    let mut chain = vec![stranger.client(|_| {})];
-    chain.extend((0..20).map(|_| stranger.below("same").certificate));
-    let cost = async |bench: &TestAuthenticator, chain| {
-        let started = cpu_time::ThreadTime::now();
-        assert_eq!(bench.authenticate(&client().with(chain)).await, "401");
-        started.elapsed()
+#[test]
+fn cas_with_the_same_name_cost_a_chain_few_signature_checks() {
+    let (now, fleet) = (Timestamp::now(), fleet("telemetry", "edge", &json!({})));
+    let named_ca = |_| {
+        let issuer = Arc::new(TrustedIssuer::read(&Ca::new("same").certificate).unwrap());
+        FleetCa { owned_since: now, fleet: Arc::clone(&fleet), issuer }
     };
-    let single = bench_with(&Ca::new("same").pem, "").await;
-    name_cas(&single, &["telemetry"], 0).await;
-    let one_check = cost(&single, &chain[..1]).await;
-    // Three CAs and two paths make six checks. All CAs and all orders of four intermediates would make 4,160.
-    let all = cost(&bench, &chain).await;
-    assert!(all < 60 * one_check, "{all:?}, one check takes {one_check:?}");
+    let cas = ClientCas::new((0..128).map(named_ca).collect());
+    let stranger = Ca::new("same");
+    let mut certificates = vec![stranger.client(|_| {})];
+    certificates.extend((0..20).map(|_| stranger.below("same").certificate));
+    let chain = Chain::new(&certificates).unwrap();
+    assert_eq!(chain.0.len(), 2, "the client's certificate and one intermediate");
+    assert_eq!(cas.candidates(&chain, &TrustStore::new().snapshot(), now).len(), 3);
 }
 
 #[tokio::test(start_paused = true)]
