@@ -133,7 +133,7 @@ pub struct RevisionHeader {
 
 impl RevisionHeader {
     /// Returns the credential that the header refers to.
-    pub(super) fn credential_use(&self) -> Option<CredentialUse<'_>> {
+    pub(crate) fn credential_use(&self) -> Option<CredentialUse<'_>> {
         match &self.value {
             HeaderValue::Literal(_) => None,
             HeaderValue::Reference(reference) => Some(CredentialUse::Header(&self.name, reference)),
@@ -240,7 +240,8 @@ impl CredentialUse<'_> {
 }
 
 impl RevisionConnection {
-    fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
+    /// Returns all parts of the connection that refer to credentials.
+    pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
         let connect_headers = self.proxy.iter().flat_map(|proxy| &proxy.connect_headers);
         let headers = self.headers.iter().chain(connect_headers).filter_map(RevisionHeader::credential_use);
         let certificate = match &self.certificate {

@@ -21,7 +21,7 @@ use kube::{Resource, ResourceExt};
 use opamp::{memory::Reservation, offers::OfferHash};
 
 use super::{
-    connection_settings::SourceReference,
+    connection_settings::{CredentialUse, SourceReference},
     revision_secret::owned_secret,
     secret_redactor::{MIN_SECRET_BYTES, SecretRedactor},
 };
@@ -42,6 +42,15 @@ const REDACTED_KEY: &str = "redacted.json";
 /// Maximum size of the list of texts to redact, in bytes of memory. Current credentials are in it even above this size.
 /// A token needs about 200 bytes, and a private key about 15 kB.
 const MAX_REDACTED_BYTES: usize = 256 << 10;
+
+/// Maximum size of the values that one offer copies, in bytes. An offer can repeat a value hundreds of times, and a tenant
+/// can edit the Secret, so the limits on the sources do not limit this.
+const MAX_OFFERED_BYTES: usize = 4 << 20;
+
+/// Error returned when the values for an offer are too large.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+#[error("the values that it refers to add up to more than 4 MiB in Secret {0}; use fewer or shorter ones")]
+pub struct ValuesTooLarge(String);
 
 /// Returns the name of the Secret that holds a fleet's credentials.
 #[must_use]
@@ -199,6 +208,16 @@ impl Credentials {
     #[must_use]
     pub fn get(&self, reference: &SourceReference) -> Option<&Bytes> {
         self.credential(reference).map(|credential| &credential.value).filter(|value| !value.is_empty())
+    }
+
+    /// Checks the size of the values for these uses. Call it before an offer copies them.
+    pub fn check_size<'a>(&self, uses: impl Iterator<Item = CredentialUse<'a>>) -> Result<(), ValuesTooLarge> {
+        let references = uses.flat_map(|it| it.references());
+        let bytes: usize = references.filter_map(|reference| self.get(&reference)).map(Bytes::len).sum();
+        if bytes > MAX_OFFERED_BYTES {
+            return Err(ValuesTooLarge(credentials_secret_name(&self.owner)));
+        }
+        Ok(())
     }
 
     /// Returns the credential for a reference.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     base64_text,
     connection_settings::{CredentialUse, RevisionHeader, SourceReference},
+    credentials::ValuesTooLarge,
 };
 use crate::api::{agent_package::AgentPackageType, selector::AttributeSelector};
 
@@ -54,6 +55,9 @@ pub enum PackagesError {
     /// The value of a header is not available for now.
     #[error("AgentPackage {0}: {1} is missing, or must not be sent without TLS")]
     Header(String, SourceReference),
+    /// The headers of this and the previous packages are too large.
+    #[error("AgentPackage {0}: {1}")]
+    TooLarge(String, ValuesTooLarge),
 }
 
 impl RevisionPackage {

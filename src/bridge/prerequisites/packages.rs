@@ -26,7 +26,9 @@ impl AssignedAgent<'_> {
                 (None, (AgentReason::PackagesUnsupported, "the agent does not accept packages".into()))
             }
             Err(error @ PackagesError::NoArtifact(_)) => (None, (AgentReason::NoArtifact, error.to_string())),
-            Err(error @ PackagesError::Header(..)) => (None, (AgentReason::InstallPending, error.to_string())),
+            Err(error @ (PackagesError::Header(..) | PackagesError::TooLarge(..))) => {
+                (None, (AgentReason::InstallPending, error.to_string()))
+            }
             Ok(Some(set)) if !record.capabilities.has(Capability::ReportsPackageStatuses) => {
                 (Some(set.offer), (AgentReason::PackagesUnsupported, "the agent does not report the result".into()))
             }

@@ -25,9 +25,14 @@ pub fn package_set(
     attributes: &Attributes,
     credentials: Option<&Credentials>,
 ) -> Result<Option<PackageSet>, PackagesError> {
-    let mut set = BTreeMap::new();
+    let (mut set, mut all_headers) = (BTreeMap::new(), Vec::new());
     for package in packages {
         let artifact = artifact_for(package, |key| attributes.get(key))?;
+        all_headers.extend(&artifact.headers);
+        if let Some(credentials) = credentials {
+            let checked = credentials.check_size(all_headers.iter().filter_map(|header| header.credential_use()));
+            checked.map_err(|error| PackagesError::TooLarge(package.name.clone(), error))?;
+        }
         let headers: Result<Vec<_>, _> = artifact.headers.iter().map(|it| header(it, credentials)).collect();
         let headers = headers.map_err(|reference| PackagesError::Header(package.name.clone(), reference))?;
         let file = DownloadableFile {
@@ -55,4 +60,31 @@ fn header(header: &RevisionHeader, credentials: Option<&Credentials>) -> Result<
             .ok_or_else(|| reference.clone())?,
     };
     Ok(Header { key: header.name.clone(), value: value.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::revisions::credentials::Credential;
+
+    #[test]
+    fn headers_of_more_than_4_mebibytes_in_all_packages_are_not_copied() {
+        let reference = SourceReference::secret("large", "header");
+        let values = [(reference.clone(), Credential::new("a".repeat(1 << 20).into(), None))];
+        let credentials = Credentials::new("uid", &values.into());
+        let headers = [RevisionHeader { name: "A".into(), value: HeaderValue::Reference(reference) }];
+        let package = |number: usize| {
+            let artifact =
+                json!({"selector": {}, "url": "https://a", "sha256": "", "signature": "", "headers": headers});
+            let name = number.to_string();
+            let package = json!({"name": name, "packageName": name, "packageType": "Addon", "version": "1", "artifacts": [artifact]});
+            serde_json::from_value(package).unwrap()
+        };
+        let packages: Vec<RevisionPackage> = (1..=5).map(package).collect();
+        let offer = |packages| package_set(packages, &Attributes::default(), Some(&credentials));
+        assert!(offer(&packages[..4]).is_ok());
+        assert!(matches!(offer(&packages), Err(PackagesError::TooLarge(name, _)) if name == "5"));
+    }
 }

@@ -282,11 +282,11 @@ spec:
                     `opamp.dev/effective-config` that the status of the Agent names. The
                     operator removes secrets from the text: values from Secrets of this
                     fleet, values of keys such as password or token, private keys, and
-                    credentials in URLs. Agents with the same configuration share a
-                    Secret. Texts of more than 256 KiB are not stored, nor are more than
-                    100 Secrets per fleet; `status.effectiveConfig.notStored` of the Agent
-                    gives the reason. A Secret that no Agent names is deleted after 10
-                    minutes.
+                    credentials in URLs. It never changes keys. Agents with the same
+                    configuration share a Secret. Texts of more than 256 KiB are not
+                    stored, nor are more than 100 Secrets per fleet;
+                    `status.effectiveConfig.notStored` of the Agent gives the reason. A
+                    Secret that no Agent names is deleted after 10 minutes.
 
                   Default: `Hash`.
                 enum:

@@ -17,11 +17,11 @@ use crate::{
     api::connection_settings::SystemCas,
     revisions::{
         connection_settings::{
-            CA_CERTIFICATE_KEY, CERTIFICATE_KEY, HeaderValue, PRIVATE_KEY_KEY, RevisionCertificate,
+            CA_CERTIFICATE_KEY, CERTIFICATE_KEY, CredentialUse, HeaderValue, PRIVATE_KEY_KEY, RevisionCertificate,
             RevisionConnectionSettings, RevisionHeader, RevisionProxy, RevisionTls, RevisionVerification, SourceKind,
             SourceReference,
         },
-        credentials::Credentials,
+        credentials::{Credentials, ValuesTooLarge},
         revision::SecretContent,
     },
 };
@@ -50,6 +50,9 @@ pub enum SettingsUnavailable {
         /// What is wrong with the value.
         problem: &'static str,
     },
+    /// The referenced values are too large.
+    #[error("ConnectionSettings {0}: {1}")]
+    TooLarge(String, ValuesTooLarge),
     /// The agent does not have its own certificate yet.
     #[error("the certificate is being issued")]
     CertificatePending,
@@ -60,6 +63,7 @@ impl MemberConnectionSettings {
     /// certificate no longer needs its enrollment token, so headers with the token are omitted.
     pub fn opamp(&self, issued: Option<&Certificate>) -> Result<Option<OpampSettings>, SettingsUnavailable> {
         let Some(connection) = &self.settings.opamp else { return Ok(None) };
+        self.check_size(connection.credential_uses())?;
         Ok(Some(OpampSettings {
             endpoint: connection.endpoint.clone(),
             headers: self.headers(&connection.headers)?,
@@ -77,6 +81,7 @@ impl MemberConnectionSettings {
         capabilities: CapabilitySet,
         issued: Option<&Certificate>,
     ) -> Result<Vec<Destination>, SettingsUnavailable> {
+        self.check_size(self.settings.credential_uses())?;
         let usable = self.settings.destinations().filter(|(kind, connection)| {
             capabilities.has(kind.capability())
                 && (issued.is_some() || connection.certificate != RevisionCertificate::Issued)
@@ -92,6 +97,11 @@ impl MemberConnectionSettings {
             })
         });
         resolved.collect()
+    }
+
+    fn check_size<'a>(&self, uses: impl Iterator<Item = CredentialUse<'a>>) -> Result<(), SettingsUnavailable> {
+        let Some(credentials) = &self.credentials else { return Ok(()) };
+        credentials.check_size(uses).map_err(|error| SettingsUnavailable::TooLarge(self.settings.name.clone(), error))
     }
 
     fn headers(&self, headers: &[RevisionHeader]) -> Result<Vec<HttpHeader>, SettingsUnavailable> {

@@ -175,3 +175,19 @@ fn no_value_is_ever_shown() {
     let shown = format!("{connection:?} {:?} {literal_token:?} {:?}", connection.opamp(None), values());
     assert!(!shown.contains("canary"), "{shown}");
 }
+
+#[test]
+fn values_of_more_than_4_mebibytes_in_total_are_not_copied() {
+    let large = Credential { kind: CredentialKind::Value, value: "a".repeat(1 << 20).into() };
+    let values = BTreeMap::from([(secret("large", "header"), large)]);
+    for (repetitions, is_offered) in [(4, true), (5, false)] {
+        let headers = vec![referring("A", secret("large", "header")); repetitions];
+        let certificate = RevisionCertificate::None;
+        let it = RevisionConnection { endpoint: "https://a".into(), headers, certificate, tls: None, proxy: None };
+        let opamp = RevisionConnectionSettings { opamp: Some(it.clone()), ..RevisionConnectionSettings::default() };
+        assert_eq!(connection(opamp, &values).opamp(None).is_ok(), is_offered, "{repetitions}");
+        let logs = RevisionConnectionSettings { own_logs: Some(it), ..RevisionConnectionSettings::default() };
+        let destinations = connection(logs, &values).destinations(CapabilitySet::default(), None);
+        assert_eq!(destinations.is_ok(), is_offered, "{repetitions}");
+    }
+}
