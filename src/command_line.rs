@@ -6,12 +6,11 @@ use clap::{
     Arg, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum, builder::BoolishValueParser,
     error::ErrorKind,
 };
+use opamp_operator_api::ObjectKey;
 use opamp_server::Cidr;
 use tracing_subscriber::{EnvFilter, filter::ParseError};
 
-use crate::{
-    certificates::server_names::parse_server_name, custom_messages::sink_hosts::HostPattern, kubernetes::ObjectKey,
-};
+use crate::{certificates::server_names::parse_server_name, custom_messages::sink_hosts::HostPattern};
 
 /// `AgentFleet` is to telemetry agents what `Deployment` is to pods.
 #[derive(Debug, Parser)]

@@ -14,15 +14,22 @@ use k8s_openapi::api::{
 };
 use kube::core::PartialObjectMeta;
 use opamp::reports::Attributes;
+use opamp_operator_api::{
+    agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings, identity::Identity,
+    remote_config::RemoteConfig,
+};
+use opamp_operator_core::{
+    agent_summary::ObservedAgent,
+    revisions::{
+        secret_redactor::{REDACTED, SecretRedactor},
+        template::{MAX_RENDERED, Template, agent_value, texts_value},
+        yaml::{self, Quoting},
+    },
+};
 use serde::de::DeserializeOwned;
 use x509_parser::prelude::{FromDer as _, X509Certificate, X509CertificationRequest};
 
 use crate::{
-    agent_status::agent_summary::ObservedAgent,
-    api::{
-        agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings,
-        identity::Identity, remote_config::RemoteConfig,
-    },
     authentication::{
         authorization_header::{PresentedCredential, read_credential},
         service_account::Claims,
@@ -36,11 +43,6 @@ use crate::{
     },
     effective_configs::redaction::redact,
     kubernetes::{responses::prune, unreadable::RawObject},
-    revisions::{
-        secret_redactor::{REDACTED, SecretRedactor},
-        template::{MAX_RENDERED, Template, agent_value, texts_value},
-        yaml::{self, Quoting},
-    },
 };
 
 /// The agent that the corpus names.
@@ -142,15 +144,10 @@ pub fn object(input: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "../fuzz/corpus_runner.rs"]
-mod corpus_runner;
-#[cfg(test)]
-#[path = "../fuzz/cost.rs"]
-pub(crate) mod cost;
-
-#[cfg(test)]
 mod tests {
-    use super::{corpus_runner::run_corpus, *};
+    use input_cost::run_corpus;
+
+    use super::*;
 
     #[test]
     fn csr_decoder_handles_the_mutated_corpus() {
@@ -196,9 +193,9 @@ mod tests {
             format!(r#""ownerReferences":[{}]"#, many(&|_| "{}".into())),
         ] {
             let json = format!(r#"{{"metadata":{{{metadata}}},"spec":{{"selector":{{}}}}}}"#);
-            cost::run("object", object, json.as_bytes());
+            input_cost::run("object", object, json.as_bytes());
             let raw: RawObject<AgentFleet> = serde_json::from_str(&json).unwrap();
-            let (_fleet, kept) = cost::kept_memory(|| raw.decode().unwrap());
+            let (_fleet, kept) = input_cost::kept_memory(|| raw.decode().unwrap());
             assert!(2 * kept <= raw.decoded_bytes(), "keeps {kept} bytes, pays for {}", raw.decoded_bytes());
         }
     }

@@ -7,23 +7,21 @@
 //! |---|---|
 //! | [`opamp`] | a crate: the protocol without I/O |
 //! | [`opamp_server`] | a crate: sockets, WebSocket and HTTP, TLS, limits, drain |
-//! | [`api`] | the custom resources: fields, conditions, reasons |
+//! | [`opamp_operator_api`] | a crate: the custom resources |
+//! | [`opamp_operator_core`] | a crate: every decision about revisions, fleets and rollouts, as pure functions |
 //! | [`kubernetes`] | clients, namespaces in scope, watches, the object cache, events, Leases, errors without object text |
 //! | [`log_limiter`] | limits log lines that agents cause: one of each kind every ten seconds, with a count |
-//! | [`fleets`] | fleets as every replica serves them: agent → fleet → revision → offer |
-//! | [`revisions`] | inputs → validated, immutable revisions |
+//! | [`fleet_cache`] | the fleets and their revisions, as this replica serves them |
 //! | [`certificates`] | the CA, certificates of agents and their Secrets, rotation, revocation |
-//! | [`agent_status`] | Agent objects: reading them, and writing their status within the API server's budget |
+//! | [`agents`] | Agent objects: reading them, and writing their status within the API server's budget |
 //! | [`effective_configs`] | the configurations that agents report, redacted and stored in Secrets |
 //! | [`authentication`] | credential → identity; the limit on failed attempts; the audit log |
 //! | [`controllers`] | one controller for each kind of object that users create; they run only on the leader |
-//! | [`forecast`] | what a change would do to fleets and agents, for `kubectl opamp plan` |
 //! | [`bridge`] | agents connected to this replica: sessions, access, offers |
 //! | [`custom_messages`] | custom messages over HTTP: from agents to sinks, and from clients to agents |
 //! | [`ui`] | the live page |
 
-mod agent_status;
-pub mod api;
+mod agents;
 pub mod authentication;
 mod bridge;
 pub mod certificates;
@@ -31,14 +29,12 @@ pub mod command_line;
 mod controllers;
 mod custom_messages;
 mod effective_configs;
-pub mod fleets;
-pub mod forecast;
+pub mod fleet_cache;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod kubernetes;
 mod log_limiter;
 pub mod probe;
-pub mod revisions;
 pub mod run;
 mod ui;
 

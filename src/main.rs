@@ -7,7 +7,6 @@ use std::{
 
 use anyhow::Context as _;
 use opamp_operator::{
-    api,
     command_line::{Command, CommandLine, LogFormat, RunArguments},
     probe, run,
 };
@@ -27,7 +26,7 @@ fn main() -> ExitCode {
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let result = match CommandLine::from_process().command {
         Command::Run(arguments) => run(*arguments),
-        Command::Crds => print(&api::crds::yaml()),
+        Command::Crds => print(&opamp_operator_api::crds::yaml()),
         Command::Probe(arguments) => tokio::runtime::Runtime::new()
             .context("cannot start")
             .and_then(|runtime| print(&runtime.block_on(probe::probe(arguments))?)),

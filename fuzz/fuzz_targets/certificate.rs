@@ -1,6 +1,3 @@
 #![no_main]
 
-#[path = "../cost.rs"]
-mod cost;
-
-libfuzzer_sys::fuzz_target!(|input: &[u8]| cost::run("certificate", opamp_operator::fuzz::certificate, input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| input_cost::run("certificate", opamp_operator::fuzz::certificate, input));

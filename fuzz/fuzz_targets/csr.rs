@@ -1,6 +1,3 @@
 #![no_main]
 
-#[path = "../cost.rs"]
-mod cost;
-
-libfuzzer_sys::fuzz_target!(|input: &[u8]| cost::run("csr", opamp_operator::fuzz::csr, input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| input_cost::run("csr", opamp_operator::fuzz::csr, input));

@@ -1,9 +1,6 @@
 #![no_main]
 
-#[path = "../cost.rs"]
-mod cost;
-
-libfuzzer_sys::fuzz_target!(|input: &[u8]| cost::run(
+libfuzzer_sys::fuzz_target!(|input: &[u8]| input_cost::run(
     "effective_config",
     opamp_operator::fuzz::effective_config,
     input

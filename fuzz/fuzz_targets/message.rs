@@ -1,6 +1,3 @@
 #![no_main]
 
-#[path = "../cost.rs"]
-mod cost;
-
-libfuzzer_sys::fuzz_target!(|input: &[u8]| cost::run("message", opamp::fuzz::message, input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| input_cost::run("message", opamp::fuzz::message, input));

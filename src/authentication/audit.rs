@@ -1,6 +1,6 @@
 //! The audit log: one line for each access decision, in a stable format.
 //!
-//! Lines have the target `opamp_operator::audit`, the level info and the message `access`. Every line has every field;
+//! Lines have the target `crate::audit`, the level info and the message `access`. Every line has every field;
 //! fields that do not apply are empty. Except for the instance UID, no value comes from what an agent reports about
 //! itself.
 
@@ -10,11 +10,9 @@ use std::{
 };
 
 use opamp::InstanceUid;
+use opamp_operator_api::identity::{Identity, network_of};
 
-use crate::{
-    api::identity::{Identity, network_of},
-    log_limiter,
-};
+use crate::log_limiter;
 
 /// The result of an access decision.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, strum::IntoStaticStr)]

@@ -13,6 +13,8 @@ use http::{HeaderMap, header::AUTHORIZATION};
 use jiff::Timestamp;
 use kube::Client;
 use opamp::{shares::ShareKey, time::Now};
+use opamp_operator_api::{ObjectKey, identity::Identity};
+use opamp_operator_core::fleets::EnrollingClient;
 use opamp_server::{
     ConnectionRefusal, Peer,
     work::{Concurrency, FairQueue},
@@ -33,14 +35,13 @@ use super::{
     static_credentials::{StaticCredentials, is_current},
 };
 use crate::{
-    api::identity::Identity,
     authentication::principal::{Principal, Proof, SecretDigest},
     certificates::{
         certificate_cache::CertificateCache, client_verifier::ClientCertificateError, key::KeyId,
         trust_store::TrustStore,
     },
-    fleets::{EnrollingClient, FleetCache},
-    kubernetes::{ObjectKey, events::Publisher},
+    fleet_cache::FleetCache,
+    kubernetes::events::Publisher,
     log_limiter::{LogLimiter, MAX_KINDS},
 };
 

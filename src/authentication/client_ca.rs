@@ -8,22 +8,20 @@ use std::{
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
+use opamp_operator_api::identity::Identity;
+use opamp_operator_core::fleets::FleetEntry;
 use rustls_pki_types::CertificateDer;
 use webpki::{EndEntityCert, KeyUsage};
 
 use super::principal::{Principal, Proof};
-use crate::{
-    api::identity::Identity,
-    certificates::{
-        CA_KEY,
-        client_verifier::{ClientCertificateError, TrustedIssuer},
-        key::KeyId,
-        pem::read_certificates,
-        secret_value,
-        trust_store::TrustSnapshot,
-        x509::CertificateFields,
-    },
-    fleets::FleetEntry,
+use crate::certificates::{
+    CA_KEY,
+    client_verifier::{ClientCertificateError, TrustedIssuer},
+    key::KeyId,
+    pem::read_certificates,
+    secret_value,
+    trust_store::TrustSnapshot,
+    x509::CertificateFields,
 };
 
 /// Maximum number of intermediate certificates that are used. Each costs a signature check.

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use opamp_operator_api::identity::Identity;
+
 use super::metrics::AuthenticationOutcome;
-use crate::{api::identity::Identity, certificates::client_verifier::ClientCertificateError};
+use crate::certificates::client_verifier::ClientCertificateError;
 
 /// Why authentication failed. The audit log contains the name of the variant. The client does not learn it, because it
 /// would help an attacker to find out which part of a guess was right.

@@ -7,8 +7,7 @@ use std::{
 };
 
 use opamp::time::{Rate, TokenBucket};
-
-use crate::api::identity::network_of;
+use opamp_operator_api::identity::network_of;
 
 /// Ten agents behind one address may have a wrong credential at once. Then one attempt per second is checked. At
 /// this rate, guessing a 64-bit token is hopeless, and guessing a password that is not in a dictionary takes years.

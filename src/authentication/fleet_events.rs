@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use kube::runtime::reflector::ObjectRef;
 use opamp::InstanceUid;
+use opamp_operator_api::{agent_fleet::AgentFleet, identity::Identity};
+use opamp_operator_core::events::{Severity, Transition};
 
 use super::authenticator::Authenticator;
-use crate::{
-    api::{agent_fleet::AgentFleet, identity::Identity},
-    kubernetes::events::{Severity, Transition},
-};
 
 impl Authenticator {
     /// Reports to a fleet that an agent with an expired certificate has enrolled again with this identity.

@@ -4,16 +4,14 @@ use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use jiff::Timestamp;
 use opamp::shares::ShareKey;
+use opamp_operator_api::{
+    identity::{Audience, Identity},
+    pod::PodReference,
+};
+use opamp_operator_core::fleets::EnrollingClient;
 use opamp_server::AuthenticatedClient;
 
 use super::{authorization_header::PresentedCredential, static_credentials::MIN_TOKEN_LENGTH};
-use crate::{
-    api::{
-        identity::{Audience, Identity},
-        pod::PodReference,
-    },
-    fleets::EnrollingClient,
-};
 
 /// The holder of a verified credential.
 #[derive(Clone, Debug, Eq, PartialEq)]

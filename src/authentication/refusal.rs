@@ -2,6 +2,11 @@
 
 use std::{net::SocketAddr, time::Instant};
 
+use opamp_operator_api::{enrollment::EnrollmentMethod, identity::Identity};
+use opamp_operator_core::{
+    events::{Severity, Transition},
+    fleets::FleetSnapshot,
+};
 use opamp_server::ConnectionRefusal;
 
 use super::{
@@ -9,11 +14,6 @@ use super::{
     authenticator::Authenticator,
     error::{AuthenticationError, AuthenticationFailure},
     metrics::{AuthenticationOutcome, Method},
-};
-use crate::{
-    api::{enrollment::EnrollmentMethod, identity::Identity},
-    fleets::FleetSnapshot,
-    kubernetes::events::{Severity, Transition},
 };
 
 impl Authenticator {

@@ -10,6 +10,11 @@ use futures::{StreamExt as _, stream::BoxStream};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::runtime::watcher::Event;
+use opamp_operator_api::{
+    FLEET_LABEL, ObjectKey,
+    enrollment::{ENROLLMENT_TOKEN_TYPE, EnrollmentMethod},
+};
+use opamp_operator_core::fleets::{FleetEntry, FleetSnapshot};
 use tokio::time::interval;
 use tokio_stream::StreamMap;
 
@@ -20,14 +25,9 @@ use super::{
     static_credentials::{StaticCredentialError, StaticCredentials, read_password, read_token},
 };
 use crate::{
-    api::{
-        FLEET_LABEL,
-        enrollment::{ENROLLMENT_TOKEN_TYPE, EnrollmentMethod},
-    },
     authentication::principal::Principal,
     certificates::client_ca_owners::ClientCaOwners,
-    fleets::{FleetEntry, FleetSnapshot},
-    kubernetes::{Kept, ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
+    kubernetes::{Kept, ObjectCache, Scope, WatchClient, WatchNamespace, watch_config},
 };
 
 /// The type of Secrets with a user and a password.

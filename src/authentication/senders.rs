@@ -9,6 +9,7 @@ use opamp::{
     InstanceUid,
     time::{Rate, TokenBucket},
 };
+use opamp_operator_api::{GROUP, identity::Identity};
 use opamp_server::now;
 use parking_lot::Mutex;
 
@@ -19,10 +20,7 @@ use super::{
     failure_limiter::FailureLimiter,
     service_account::{Claims, TokenReviewer},
 };
-use crate::{
-    api::{GROUP, identity::Identity},
-    kubernetes::describe,
-};
+use crate::kubernetes::describe;
 
 /// The audience of the tokens of senders. Such a token is useless at the API server. It also admits no agent, because
 /// the text after the first slash is not the name of a namespace.

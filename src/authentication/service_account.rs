@@ -11,6 +11,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
 use kube::{Api, Client, api::PostParams};
 use opamp::time::{Rate, TokenBucket};
+use opamp_operator_api::{
+    identity::{Audience, Identity},
+    pod::PodReference,
+};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::{sync::Mutex as AsyncMutex, time::timeout};
@@ -21,10 +25,6 @@ use super::{
     signing_keys::SigningKeys,
 };
 use crate::{
-    api::{
-        identity::{Audience, Identity},
-        pod::PodReference,
-    },
     authentication::principal::{Principal, Proof, SecretDigest},
     kubernetes::describe,
     log_limiter::LogLimiter,

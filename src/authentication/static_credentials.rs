@@ -9,15 +9,13 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
+use opamp_operator_api::{FLEET_LABEL, identity::Identity};
 
 use super::{
     authorization_header::{MAX_HEADER_LENGTH, PresentedCredential},
     error::{AuthenticationError, AuthenticationFailure},
 };
-use crate::{
-    api::{FLEET_LABEL, identity::Identity},
-    authentication::principal::{Principal, Proof, SecretDigest},
-};
+use crate::authentication::principal::{Principal, Proof, SecretDigest};
 
 /// Minimum length of a token. Shorter tokens could be guessed; 16 random characters have at least 64 bits.
 pub(super) const MIN_TOKEN_LENGTH: usize = 16;

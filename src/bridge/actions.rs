@@ -7,6 +7,8 @@ use opamp::{
     reports::{EffectiveConfigSummary, EffectiveConfigText},
     session::{ConnectionId, OneTimeMessage, Outbound, ReidentificationReason},
 };
+use opamp_operator_api::identity::Identity;
+use opamp_operator_core::fleets::FleetEntry;
 use prometheus_client::metrics::counter::Counter;
 
 use super::{
@@ -14,8 +16,8 @@ use super::{
     submission_queue::CertificateSubmission,
 };
 use crate::{
-    agent_status::queue::Urgency, api::identity::Identity, authentication::audit::AccessDecision,
-    certificates::certificate_secret::CertificateHolder, fleets::FleetEntry,
+    agents::writer::queue::Urgency, authentication::audit::AccessDecision,
+    certificates::certificate_secret::CertificateHolder,
 };
 
 /// The result of a decision. The bridge performs it after it has unlocked the agent.

@@ -10,13 +10,8 @@ use opamp::{
     offers::{CertificateRequests, Offer, OfferHash},
     reports::Attributes,
 };
-
-use crate::{
-    agent_status::{
-        agent_summary::RevisionSummary,
-        agent_view::{AssignmentView, FleetOfferView, FleetView, RevisionView, UnmatchedCause},
-        queue::Urgency,
-    },
+use opamp_operator_core::{
+    agent_summary::RevisionSummary,
     fleets::{
         Assignment, AssignmentInput, AssignmentOutcome, FleetEntry, FleetSnapshot, LoadedRevision, UnmatchedReason,
         offers::{
@@ -25,6 +20,12 @@ use crate::{
         },
     },
     revisions::{credentials::Credentials, revision::RevisionHash},
+    rollout::offered_revision::OfferedRevision,
+};
+
+use crate::agents::{
+    status::view::{AssignmentView, FleetOfferView, FleetView, UnmatchedCause},
+    writer::queue::Urgency,
 };
 
 /// How long the status does not show a state that will probably change soon: the agent has not sent its description
@@ -329,12 +330,7 @@ fn view(assignment: &Assignment) -> AssignmentView {
             return AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects);
         }
     };
-    let revision = |hash: &RevisionHash, epoch: &i64| RevisionView {
-        hash: hash.short(),
-        fleet_uid: fleet.uid.clone(),
-        epoch: *epoch,
-        attempt: fleet.attempt_of(&hash.short()).map_or(0, |attempt| attempt.epoch),
-    };
+    let revision = |hash: &RevisionHash, epoch: &i64| OfferedRevision::new(fleet, *hash, *epoch);
     let offer = match outcome {
         // The fleet's conditions report why a revision is withheld.
         AssignmentOutcome::NoRevision | AssignmentOutcome::NotLoaded | AssignmentOutcome::Withheld { .. } => {

@@ -7,6 +7,7 @@ use std::{
 };
 
 use opamp::{InstanceUid, session::SILENCE_LIMIT};
+use opamp_operator_core::agent_summary::AgentSummary;
 use opamp_server::{CloseReason, now};
 use tokio::{
     sync::broadcast::error::RecvError,
@@ -15,10 +16,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{Bridge, agent_state::AgentState, client::AgentClient};
-use crate::{
-    agent_status::{agent_cache::AgentChange, agent_summary::AgentSummary},
-    authentication::principal::Principal,
-};
+use crate::{agents::cache::AgentChange, authentication::principal::Principal};
 
 /// Number of sessions that are processed before other tasks can run.
 const BATCH_SIZE: usize = 256;

@@ -6,13 +6,11 @@ use futures::{FutureExt as _, future::BoxFuture};
 use http::HeaderMap;
 use jiff::Timestamp;
 use opamp::{InstanceUid, time::Now};
+use opamp_operator_api::identity::Identity;
 use opamp_server::{ConnectionRefusal, Peer};
 use tokio::sync::watch;
 
-use crate::{
-    api::identity::Identity,
-    authentication::{Authenticator, principal::Principal},
-};
+use crate::authentication::{Authenticator, principal::Principal};
 
 /// Validates the credentials of clients.
 pub trait CredentialVerifier: Send + Sync + 'static {

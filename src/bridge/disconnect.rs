@@ -6,10 +6,10 @@ use opamp::{
     InstanceUid,
     session::{self, Outbound},
 };
+use opamp_operator_core::agent_summary::AccessDenial;
 use opamp_server::CloseReason;
 
 use super::connections::Detachment;
-use crate::agent_status::agent_summary::AccessDenial;
 
 /// Retry delay for an agent without access. Its connection stays open, because the agent would otherwise reconnect at
 /// once.

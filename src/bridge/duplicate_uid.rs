@@ -11,9 +11,9 @@ use opamp::{
     InstanceUid,
     session::{Channel, ReidentificationReason},
 };
+use opamp_operator_api::identity::Identity;
 
 use super::client::AgentClient;
-use crate::api::identity::Identity;
 
 /// How long an assigned instance UID is remembered.
 const RETENTION: Duration = Duration::from_secs(600);

@@ -13,13 +13,12 @@ use opamp::{
     reports::EffectiveConfigSummary,
     time::{Rate, TokenBucket},
 };
+use opamp_operator_api::{ObjectKey, agent::NotStored, agent_fleet::EffectiveConfigDetail};
+use opamp_operator_core::fleets::FleetEntry;
 
 use crate::{
-    agent_status::agent_view::{EffectiveConfigTextView as TextView, EffectiveConfigView},
-    api::{agent::NotStored, agent_fleet::EffectiveConfigDetail},
+    agents::status::view::{EffectiveConfigTextView as TextView, EffectiveConfigView},
     effective_configs::{EffectiveConfigStorageResult, SubmitResult},
-    fleets::FleetEntry,
-    kubernetes::ObjectKey,
 };
 
 /// How long to wait before the agent is asked again if it has not reported the text. It may not be able to.
@@ -185,10 +184,11 @@ pub fn stores_texts(fleet: &FleetEntry) -> bool {
 #[cfg(test)]
 mod tests {
     use opamp::InstanceUid;
+    use opamp_operator_api::agent_fleet::AgentFleet;
+    use opamp_operator_core::fleets::fleet::Offering;
     use serde_json::json;
 
     use super::*;
-    use crate::{api::agent_fleet::AgentFleet, fleets::fleet::Offering};
 
     fn fleet(detail: &str, uid: &str, offering: Offering) -> FleetEntry {
         let spec = json!({"selector": {}, "effectiveConfig": detail});

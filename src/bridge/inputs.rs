@@ -4,11 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use http::Uri;
 use opamp::{memory::MemoryBudget, time::Now};
+use opamp_operator_core::{
+    agent_summary::{AgentSummary, Interner},
+    fleets::{FleetEntry, FleetSnapshot, offers::SharedOffers},
+};
 use opamp_server::ServerCertificate;
 use parking_lot::Mutex;
 
 use crate::{
-    agent_status::agent_summary::{AgentSummary, Interner},
     authentication::principal::Principal,
     certificates::{
         certificate_cache::certificate_to_offer,
@@ -17,7 +20,6 @@ use crate::{
         serial::Serial,
         trust_store::TrustSnapshot,
     },
-    fleets::{FleetEntry, FleetSnapshot, offers::SharedOffers},
     kubernetes::leases::HolderIdentity,
 };
 

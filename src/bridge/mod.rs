@@ -3,7 +3,7 @@
 //! The [`Bridge`] has one state for each agent, with its own lock. The bridge is called by:
 //!
 //! * the server, for each message and for each connection that opens or closes ([`opamp_server::Agents`]);
-//! * the status writer, when an agent's status is due ([`crate::agent_status::writer::AgentViews`]);
+//! * the status writer, when an agent's status is due ([`crate::agents::writer::AgentViews`]);
 //! * the store of effective configurations, when a text was stored or is needed again
 //!   ([`crate::effective_configs::StoreObserver`]);
 //! * [`Bridge::run`], which follows fleets, Agent objects, certificates and deadlines.
@@ -49,6 +49,10 @@ use std::{
 };
 
 use opamp::{InstanceUid, session::OneTimeMessage, shares::ShareKey};
+use opamp_operator_core::{
+    agent_summary::Interner,
+    fleets::{FleetEntry, offers::SharedOffers},
+};
 use opamp_server::{
     ServerCertificate,
     work::{Concurrency, FairQueue},
@@ -61,11 +65,11 @@ use self::{
     registry::AgentRegistry, submission_queue::SubmissionQueue,
 };
 use crate::{
-    agent_status::{agent_cache::AgentCache, agent_summary::Interner, writer::StatusWriter},
+    agents::{cache::AgentCache, writer::StatusWriter},
     authentication::audit::AccessAuditLog,
     certificates::{audit::CertificateAuditLog, certificate_cache::CertificateCache, trust_store::TrustStore},
     effective_configs::Store,
-    fleets::{FleetCache, FleetEntry, offers::SharedOffers},
+    fleet_cache::FleetCache,
     log_limiter::{LogLimiter, MAX_KINDS},
 };
 

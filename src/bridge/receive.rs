@@ -15,6 +15,7 @@ use opamp::{
     time::Now,
     violation::Violation,
 };
+use opamp_operator_core::fleets::FleetSnapshot;
 use opamp_server::{
     Agents, AuthenticatedClient, CloseReason, Connection, ConnectionAction, ConnectionRefusal, Exchange, Peer, now,
 };
@@ -32,7 +33,7 @@ use super::{
     registry::AgentSlot,
     update::AgentUpdate,
 };
-use crate::{authentication::audit::AccessOutcome, fleets::FleetSnapshot};
+use crate::authentication::audit::AccessOutcome;
 
 /// A message of this size adds almost nothing to a session, so the bridge accepts it even from a client that has used up
 /// its memory. A heartbeat, a goodbye and the status of an offer fit.

@@ -6,18 +6,18 @@
 use std::sync::Arc;
 
 use opamp::{messages::AgentToServer, reports::for_each_text, text::truncate};
-use opamp_server::work::without_stalling;
-
-use super::{authorize::acceptance, inputs::AgentInputs};
-use crate::{
-    agent_status::agent_summary::Acceptance,
-    authentication::principal::Principal,
+use opamp_operator_core::{
+    agent_summary::Acceptance,
     fleets::FleetEntry,
     revisions::{
         credentials::Credentials,
         secret_redactor::{MAX_PATTERN_BYTES, SecretRedactor, redact},
     },
 };
+use opamp_server::work::without_stalling;
+
+use super::{authorize::acceptance, inputs::AgentInputs};
+use crate::authentication::principal::Principal;
 
 /// Only this many bytes at each end of a text are searched and kept. The status shows at most 500 of them.
 const END_BYTES: usize = 4 << 10;
@@ -136,10 +136,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{
-        authentication::{authorization_header::PresentedCredential, principal::Proof},
-        fuzz::cost,
-    };
+    use crate::authentication::{authorization_header::PresentedCredential, principal::Proof};
 
     fn unhealthy(last_error: String) -> ComponentHealth {
         ComponentHealth { last_error, ..ComponentHealth::default() }
@@ -170,7 +167,7 @@ mod tests {
         let component_health_map = (0..1_000).map(|name| (name.to_string(), unhealthy("a".repeat(4_000)))).collect();
         let health = ComponentHealth { component_health_map, ..unhealthy("a".repeat(4_000_000)) };
         let mut message = AgentToServer { health: Some(health), ..AgentToServer::default() };
-        cost::REDACTION.check(MESSAGE_BYTES, || redact_message(&mut message, &[&redactor]));
+        input_cost::REDACTION.check(MESSAGE_BYTES, || redact_message(&mut message, &[&redactor]));
         let components = message.health.unwrap().component_health_map;
         assert_eq!((components["0"].last_error.len(), &*components["999"].last_error), (4_000, OMITTED));
     }

@@ -6,13 +6,11 @@
 use std::sync::Arc;
 
 use opamp::{InstanceUid, reports::Attributes};
+use opamp_operator_core::fleets::{AssignmentInput, offers::remote_config::AgentFiles};
 use opamp_server::work::off_runtime;
 
 use super::{Bridge, client::AgentClient, registry::AgentSlot};
-use crate::{
-    agent_status::retention::valid_object,
-    fleets::{AssignmentInput, offers::remote_config::AgentFiles},
-};
+use crate::agents::retention::valid_object;
 
 impl Bridge {
     /// Renders the files that the next decision about an agent will probably need. `reported` are new attributes.

@@ -3,17 +3,17 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use opamp::{InstanceUid, offers::PerKind, session::RestoredState};
+use opamp_operator_api::{ObjectKey, agent::AgentStatus};
+use opamp_operator_core::agent_summary::summarise_status;
 use opamp_server::now;
 
 use super::{Bridge, actions::ReportedText, agent_state::restored_state};
 use crate::{
-    agent_status::{
-        agent_summary::summarise_status, agent_view::AgentView, from_status::record_from_status, queue::Urgency,
-        writer::AgentViews,
+    agents::{
+        status::{from_status::record_from_status, view::AgentView},
+        writer::{AgentViews, queue::Urgency},
     },
-    api::agent::AgentStatus,
     effective_configs::{EffectiveConfigStorageResult, StoreObserver},
-    kubernetes::ObjectKey,
 };
 
 impl AgentViews for Bridge {

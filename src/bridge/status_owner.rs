@@ -19,10 +19,10 @@ use std::{
 
 use jiff::Timestamp;
 use opamp::session::{Channel, ConnectionId};
+use opamp_operator_api::agent::AgentTransport;
+use opamp_operator_core::agent_summary::AgentSummary;
 
-use crate::{
-    agent_status::agent_summary::AgentSummary, api::agent::AgentTransport, kubernetes::leases::HolderIdentity,
-};
+use crate::kubernetes::leases::HolderIdentity;
 
 /// Whether this replica writes the status of one agent.
 #[derive(Debug, Default)]

@@ -3,8 +3,7 @@
 use std::fmt;
 
 use opamp::InstanceUid;
-
-use crate::api::identity::Identity;
+use opamp_operator_api::identity::Identity;
 
 const SCHEME: &str = "opamp://";
 

@@ -1,6 +1,6 @@
 //! The audit log of certificates: one line for each decision about who gets a certificate, in a stable format.
 //!
-//! Lines have the target `opamp_operator::audit`, the level info and the message `certificate`. Every line has every
+//! Lines have the target `crate::audit`, the level info and the message `certificate`. Every line has every
 //! field. Fields that do not apply are empty. No line contains a key or a CSR.
 
 use std::time::Instant;
@@ -90,8 +90,7 @@ mod tests {
     use super::*;
     use crate::{
         certificates::{
-            key::PrivateKey,
-            key::PublicKey,
+            key::{PrivateKey, PublicKey},
             tests::{
                 at, authority,
                 certificate_secret::{holder, patched, request},

@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{ResourceExt as _, runtime::watcher::Event};
 use opamp::{InstanceUid, memory::MemoryBudget};
+use opamp_operator_api::{ObjectKey, identity::Identity};
 use parking_lot::RwLock;
 use rustls_pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
@@ -27,10 +28,7 @@ use super::{
     serial::Serial,
     trust_store::TrustSnapshot,
 };
-use crate::{
-    api::identity::Identity,
-    kubernetes::{Kept, ObjectCache, ObjectKey, Scope, WatchClient, WatchNamespace, watch_config},
-};
+use crate::kubernetes::{Kept, ObjectCache, Scope, WatchClient, WatchNamespace, watch_config};
 
 const KEPT: Kept = Kept::Texts("certificates");
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use opamp_operator_api::identity::Identity;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{ALL_VERIFICATION_ALGS, Cert, EndEntityCert, Error, KeyUsage, anchor_from_trusted_cert};
 
@@ -13,7 +14,6 @@ use super::{
     serial::Serial,
     x509::{CertificateFields, CertificateRole, saturating_duration},
 };
-use crate::api::identity::Identity;
 
 /// `id-kp-clientAuth`, 1.3.6.1.5.5.7.3.2. A client certificate must have this extended key usage (RFC 5280 §4.2.1.12).
 const CLIENT_AUTHENTICATION: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];

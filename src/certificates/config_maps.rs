@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt as _;
+use opamp_operator_api::secrets::CA_NAME;
 use rustls_pki_types::CertificateDer;
 
 use super::{
@@ -16,7 +17,6 @@ use super::{
     pem::{PemError, read_certificates, write_certificates},
     revocation_list::Revocations,
 };
-use crate::api::secrets::CA_NAME;
 
 /// The name of the ConfigMap with the revoked certificates.
 pub const REVOCATIONS_NAME: &str = "opamp-crl";

@@ -9,6 +9,7 @@ use kube::{
     api::{Patch, PatchParams},
 };
 use opamp::memory::OverBudget;
+use opamp_operator_api::ObjectKey;
 
 use super::{
     certificate_cache::CertificateCache,
@@ -20,7 +21,7 @@ use super::{
     unless_outdated,
     x509::saturating_add,
 };
-use crate::kubernetes::{ApiRequests, ObjectKey, RateLimits, RequestError};
+use crate::kubernetes::{ApiRequests, RateLimits, RequestError};
 
 /// How long a refused request is not submitted again, because an agent can repeat it as fast as it can send. The time
 /// doubles with each refusal, because each attempt creates another object for an external issuer.

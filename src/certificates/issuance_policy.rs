@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use opamp::InstanceUid;
+use opamp_operator_api::enrollment::CertificateSettings;
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -11,7 +12,6 @@ use super::{
     certificate_secret::{IssuedCertificateBundle, Signer, StoredCertificate},
     x509::{saturating_add, saturating_duration, saturating_sub},
 };
-use crate::api::enrollment::CertificateSettings;
 
 /// How long the certificates of a fleet are valid, and how long before their expiry they are renewed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -20,7 +20,7 @@ impl KeyId {
 
     /// Parses the text form: 64 lower-case hexadecimal digits.
     pub fn parse(text: &str) -> Option<Self> {
-        let id = Self(parse_hex(text)?.try_into().ok()?);
+        let id = Self(hex::decode(text).ok()?.try_into().ok()?);
         (id.to_string() == text).then_some(id)
     }
 
@@ -32,7 +32,7 @@ impl KeyId {
 
 impl fmt::Display for KeyId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
+        formatter.write_str(&hex::encode(self.0))
     }
 }
 
@@ -40,13 +40,6 @@ impl fmt::Debug for KeyId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, formatter)
     }
-}
-
-/// Parses hexadecimal digits. The caller must compare the result with the text, because this function also accepts
-/// other spellings.
-pub(crate) fn parse_hex(text: &str) -> Option<Vec<u8>> {
-    let byte = |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
-    text.as_bytes().chunks(2).map(byte).collect()
 }
 
 /// A public key of a supported type and strength.

@@ -40,8 +40,9 @@ pub(crate) mod x509;
 
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::api::{ObjectMeta, PostParams};
+use opamp_operator_api::FIELD_MANAGER;
 
-use crate::{api::FIELD_MANAGER, kubernetes::RequestError};
+use crate::kubernetes::RequestError;
 
 #[cfg(test)]
 pub(crate) mod tests;

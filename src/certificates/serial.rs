@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use super::key::parse_hex;
-
 /// Maximum length of a serial number in bytes. RFC 5280 §4.1.2.2 allows 20 bytes, and some CAs use a few more.
 const MAX_BYTES: usize = 32;
 
@@ -29,7 +27,7 @@ impl Serial {
 
     /// Parses the text form.
     pub fn parse(text: &str) -> Option<Self> {
-        Self::from_der(&parse_hex(text)?).filter(|serial| serial.to_string() == text)
+        Self::from_der(&hex::decode(text).ok()?).filter(|serial| serial.to_string() == text)
     }
 
     /// Returns the bytes, most significant first, without leading zeros.
@@ -40,7 +38,7 @@ impl Serial {
 
 impl fmt::Display for Serial {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
+        formatter.write_str(&hex::encode(&self.0))
     }
 }
 

@@ -7,6 +7,7 @@ use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt as _;
+use opamp_operator_api::{ObjectKey, identity::Identity, secrets::CA_NAME};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
@@ -21,10 +22,7 @@ use super::{
     serial::Serial,
     x509::saturating_add,
 };
-use crate::{
-    api::{identity::Identity, secrets::CA_NAME},
-    kubernetes::{Kept, ObjectKey, WatchClient},
-};
+use crate::kubernetes::{Kept, WatchClient};
 
 /// The names of the watched ConfigMaps.
 const OBJECTS: [&str; 3] = [CA_NAME, OWNERS_NAME, REVOCATIONS_NAME];

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use kube::ResourceExt as _;
+use opamp_operator_api::{agent_package::AgentPackage, reasons::PackageReason};
+use opamp_operator_core::{
+    revisions::{packages::RevisionPackage, validation::packages::PackageFault},
+    status_update::plan_input_status,
+};
 
 use super::{
     context::LeaderContext,
     inputs::InputSnapshot,
     runtime::{ReconcileResult, ReconciledObjects},
-    status_update::plan_input_status,
-};
-use crate::{
-    api::{agent_package::AgentPackage, reasons::PackageReason},
-    revisions::{packages::RevisionPackage, validation::packages::PackageFault},
 };
 
 type ReconciledPackages = ReconciledObjects<AgentPackage, Option<PackageFault>>;

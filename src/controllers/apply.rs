@@ -8,17 +8,15 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams, Preconditions},
     runtime::controller::Action,
 };
+use opamp_operator_api::{FIELD_MANAGER, ObjectKey};
+use opamp_operator_core::status_update::StatusUpdate;
 use serde_json::{Value, json};
 
 use super::{
     context::Context,
     runtime::{RESYNC_INTERVAL, ReconcileError, ReconcileResult, ReconciledObjects},
-    status_update::StatusUpdate,
 };
-use crate::{
-    api::FIELD_MANAGER,
-    kubernetes::{ObjectKey, Watchable},
-};
+use crate::kubernetes::Watchable;
 
 impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     /// Applies a plan that changes only the status.

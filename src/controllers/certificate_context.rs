@@ -7,16 +7,17 @@ use std::{
 };
 
 use kube::Client;
+use opamp_operator_api::ObjectKey;
 use tokio::sync::watch;
 
 use crate::{
-    agent_status::agent_cache::AgentCache,
+    agents::cache::AgentCache,
     certificates::{
         ca::CertificateAuthority, certificate_cache::CertificateCache, config_maps::TrustedAuthorities, key::KeyId,
         metrics::CertificateMetrics, trust_store::TrustStore,
     },
-    fleets::FleetCache,
-    kubernetes::{ObjectKey, WatchClient},
+    fleet_cache::FleetCache,
+    kubernetes::WatchClient,
 };
 
 /// The context of both certificate controllers.

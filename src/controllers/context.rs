@@ -5,26 +5,29 @@ use std::{collections::BTreeMap, sync::Arc};
 use arc_swap::ArcSwap;
 use jiff::Timestamp;
 use kube::Client;
+use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet};
+use opamp_operator_core::{
+    fleets::{
+        Policy,
+        counters::{FleetMembers, group_by_fleet},
+    },
+    revisions::compile::{CompilationResult, NamedInputs},
+    rollout::affected_agents::RevisionComparison,
+};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{
-    agent_fleet::{
-        concerned_agents::RevisionComparison,
-        fleet_counters::{FleetMembers, group_by_fleet},
-    },
     certificate_context::CertificateContext,
     inputs::{InputSnapshot, sources::Sources, watches::InputWatches},
     metrics::ControllerMetrics,
     runtime::ReconciledObjects,
 };
 use crate::{
-    agent_status::agent_cache::AgentCache,
-    api::agent_fleet::AgentFleet,
+    agents::cache::AgentCache,
     effective_configs,
-    fleets::{FleetCache, Policy},
-    kubernetes::{ApiRequests, ObjectKey, Scope, WatchClient, events::Publisher},
-    revisions::compile::{CompilationResult, NamedInputs},
+    fleet_cache::FleetCache,
+    kubernetes::{ApiRequests, Scope, WatchClient, events::Publisher},
 };
 
 /// What the controllers need from the rest of the process.

@@ -7,18 +7,17 @@ use std::{
 
 use jiff::Timestamp;
 use kube::{ResourceExt as _, runtime::reflector::Store};
+use opamp_operator_api::{
+    agent_fleet::{AgentFleet, AgentFleetStatus},
+    condition::{ConditionStatus, ConditionType, find},
+    rollout::RolloutPhase,
+};
 use parking_lot::Mutex;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, MetricEncoder},
     metrics::{MetricType, counter::Counter, family::Family},
     registry::Registry,
-};
-
-use crate::api::{
-    agent_fleet::{AgentFleet, AgentFleetStatus},
-    condition::{ConditionStatus, ConditionType, find},
-    rollout::RolloutPhase,
 };
 
 /// The metric families of the controllers.

@@ -11,7 +11,7 @@
 
 mod agent_certificate;
 mod agent_cleanup;
-pub(crate) mod agent_fleet;
+mod agent_fleet;
 mod agent_package;
 mod apply;
 mod certificate_authority;
@@ -25,7 +25,6 @@ pub mod namespace_check;
 mod pod_events;
 mod remote_config;
 mod runtime;
-mod status_update;
 #[cfg(test)]
 mod tests;
 
@@ -35,12 +34,14 @@ use futures::FutureExt as _;
 use tokio::{sync::watch, time::sleep};
 
 pub use self::{context::Context, metrics::ControllerMetrics};
+use opamp_operator_core::revisions::compile::NamedInputs;
+
 use self::{
     context::LeaderContext,
     inputs::{InputSnapshot, watches::InputWatches},
     runtime::ReconciledObjects,
 };
-use crate::{kubernetes::leases::Leadership, revisions::compile::NamedInputs};
+use crate::kubernetes::leases::Leadership;
 
 /// Delay before the controllers restart after a panic. The cause probably still exists.
 const RESTART_DELAY: Duration = Duration::from_secs(5);

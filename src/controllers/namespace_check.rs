@@ -14,9 +14,8 @@ use kube::{
     Api, Client,
     api::{ApiResource, DynamicObject, ListParams},
 };
+use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet};
 use tokio::time::timeout;
-
-use crate::api::{agent::Agent, agent_fleet::AgentFleet};
 
 /// The time limit of the check. The operator answers no probes before it ends.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,14 +8,15 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use futures::{StreamExt as _, future::ready, stream};
 use k8s_openapi::api::core::v1::ObjectReference;
 use opamp::InstanceUid;
+use opamp_operator_core::{
+    agent_summary::AgentSummary,
+    events::{Severity, Transition},
+    rollout::progress::OfferProgress,
+};
 use tokio::{sync::mpsc, time::sleep};
 use tokio_stream::wrappers::BroadcastStream;
 
 use super::context::Context;
-use crate::{
-    agent_status::agent_summary::{AgentSummary, OfferProgress},
-    kubernetes::events::{Severity, Transition},
-};
 
 /// Minimum time between two Events. If a whole fleet fails, the status of its agents is more urgent.
 const EVENT_INTERVAL: Duration = Duration::from_millis(200);
@@ -77,13 +78,11 @@ impl ReportedRefusals {
 
 #[cfg(test)]
 mod tests {
+    use opamp_operator_core::fixtures::{member, with};
     use serde_json::json;
 
     use super::*;
-    use crate::{
-        agent_status::agent_cache::AgentCache,
-        controllers::agent_fleet::fleet_counters::tests::{member, with},
-    };
+    use crate::agents::cache::AgentCache;
 
     #[test]
     fn each_refusal_causes_one_event_on_the_proven_pod() {

@@ -12,6 +12,11 @@ use kube::{
     },
 };
 use opamp::shares::ShareKey;
+use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet};
+use opamp_operator_core::revisions::{
+    compile::FleetInput,
+    references::{ResolvedReferences, UnresolvedReference},
+};
 use opamp_server::work::{Concurrency, FairQueue};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::{sync::broadcast, task::spawn_blocking, time::Instant};
@@ -26,14 +31,7 @@ use super::{
     },
     metrics::ControllerMetrics,
 };
-use crate::{
-    api::agent_fleet::AgentFleet,
-    kubernetes::{ObjectKey, RequestError, Watchable},
-    revisions::{
-        compile::FleetInput,
-        references::{ResolvedReferences, UnresolvedReference},
-    },
-};
+use crate::kubernetes::{RequestError, Watchable};
 
 /// Interval between reconciles of an unchanged object. No event reports a granted permission, or that an agent has
 /// been disconnected for a minute. Such a reconcile normally compiles nothing and sends no request.

@@ -5,9 +5,8 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use opamp::{InstanceUid, messages::CustomMessage};
+use opamp_operator_core::fleets::FleetEntry;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
-
-use crate::fleets::FleetEntry;
 
 pub const TYPE: &str = "ce-type";
 pub const SUBJECT: &str = "ce-subject";

@@ -16,7 +16,7 @@ use super::{
     replicas::{FORWARDED, ReplicaClient},
 };
 use crate::{
-    agent_status::agent_cache::AgentCache,
+    agents::cache::AgentCache,
     authentication::senders::{SenderAuthorizer, SenderError},
 };
 

@@ -13,16 +13,14 @@ use hyper_util::{
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client};
+use opamp_operator_api::{
+    connection_settings::CaSource, custom_capability::SinkSpec, remote_config::KeyReference, secrets::check_secret,
+};
 use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 
 use super::sink_hosts::{HostPattern, resolve};
-use crate::{
-    api::{
-        connection_settings::CaSource, custom_capability::SinkSpec, remote_config::KeyReference, secrets::check_secret,
-    },
-    kubernetes::describe,
-};
+use crate::kubernetes::describe;
 
 /// How long an unused connection stays open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

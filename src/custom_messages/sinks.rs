@@ -15,6 +15,11 @@ use opamp::{
     shares::ShareKey,
     time::{Now, retry_delay},
 };
+use opamp_operator_api::{agent_fleet::AgentFleet, custom_capability::SinkSpec};
+use opamp_operator_core::{
+    events::{Severity, Transition},
+    fleets::FleetEntry,
+};
 use opamp_server::{
     now,
     work::{Concurrency, FairQueue},
@@ -36,9 +41,8 @@ use super::{
     sink_hosts::HostPattern,
 };
 use crate::{
-    api::{agent_fleet::AgentFleet, custom_capability::SinkSpec},
-    fleets::{FleetCache, FleetEntry},
-    kubernetes::events::{Publisher, Severity, Transition},
+    fleet_cache::FleetCache,
+    kubernetes::events::Publisher,
     log_limiter::{LogLimiter, MAX_KINDS},
 };
 

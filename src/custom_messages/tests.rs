@@ -10,6 +10,7 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use kube::{Api, Client};
 use opamp::{InstanceUid, memory::MemoryBudget, messages::CustomMessage};
+use opamp_operator_core::fleets::{FleetEntry, Policy, fleet::Offering};
 use opamp_server::{ListenerTls, ServerCertificate, now};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
@@ -22,10 +23,7 @@ use super::{
     replicas::ReplicaClient,
     sinks::{SinkDependencies, Sinks},
 };
-use crate::{
-    fleets::{FleetCache, FleetEntry, Policy, fleet::Offering},
-    kubernetes::events::Publisher,
-};
+use crate::{fleet_cache::FleetCache, kubernetes::events::Publisher};
 
 const CAPABILITY: &str = "com.example.echo";
 

@@ -10,12 +10,10 @@ use std::{
 use k8s_openapi::api::core::v1::Secret;
 use kube::{core::PartialObjectMeta, runtime::watcher::Event};
 use opamp::{InstanceUid, time::retry_delay};
+use opamp_operator_api::{ObjectKey, agent::NotStored};
 
 use super::secret::{EffectiveConfigSecret, RedactedConfig, fleet_prefix};
-use crate::{
-    api::agent::NotStored,
-    kubernetes::{ObjectCache, ObjectKey, WatchNamespace},
-};
+use crate::kubernetes::{ObjectCache, WatchNamespace};
 
 /// Maximum number of Secrets per fleet.
 pub const MAX_PER_FLEET: usize = 100;

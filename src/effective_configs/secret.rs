@@ -13,17 +13,16 @@ use k8s_openapi::{
 };
 use kube::{Resource, ResourceExt, core::PartialObjectMeta};
 use opamp::{offers::OfferHash, reports::EffectiveConfigText};
-
-use super::redaction::redact;
-use crate::{
-    api::{FLEET_LABEL, agent::NotStored, agent_fleet::AgentFleet},
+use opamp_operator_api::{FLEET_LABEL, ObjectKey, agent::NotStored, agent_fleet::AgentFleet};
+use opamp_operator_core::{
     fleets::FleetEntry,
-    kubernetes::ObjectKey,
     revisions::{
         revision_secret::{MANAGED_BY, MANAGED_BY_LABEL},
         secret_redactor::{self, SecretRedactor},
     },
 };
+
+use super::redaction::redact;
 
 /// The type of the Secrets that hold effective configurations.
 pub const EFFECTIVE_CONFIG_TYPE: &str = "opamp.dev/effective-config";

@@ -6,6 +6,8 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client, api::PostParams, core::PartialObjectMeta};
 use opamp::{InstanceUid, reports::EffectiveConfigText};
+use opamp_operator_api::{FIELD_MANAGER, ObjectKey};
+use opamp_operator_core::{fleets::FleetEntry, revisions::secret_redactor::SecretRedactor};
 use opamp_server::{now, work::off_runtime};
 use parking_lot::Mutex;
 use tokio::{
@@ -17,12 +19,7 @@ use super::{
     queue::{EffectiveConfigQueue, EffectiveConfigStorageResult, SubmitResult, WatchChanges, WriteResult},
     secret::{EFFECTIVE_CONFIG_TYPE, EffectiveConfigSecret, RedactedConfig},
 };
-use crate::{
-    api::FIELD_MANAGER,
-    fleets::FleetEntry,
-    kubernetes::{ApiRequests, Kept, ObjectKey, RequestError, Scope, WatchClient, watch_config},
-    revisions::secret_redactor::SecretRedactor,
-};
+use crate::kubernetes::{ApiRequests, Kept, RequestError, Scope, WatchClient, watch_config};
 
 /// Interval for asking agents for their texts again when there is space.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);

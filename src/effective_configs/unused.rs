@@ -5,8 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use opamp_operator_api::ObjectKey;
+
 use super::secret::EffectiveConfigSecret;
-use crate::kubernetes::ObjectKey;
 
 /// How long an unreferenced Secret is kept. The status update that references it may be delayed, and an agent may
 /// return to its previous configuration.

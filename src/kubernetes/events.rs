@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ObjectReference;
-pub use kube::runtime::events::EventType as Severity;
 use kube::{
     Client,
-    runtime::events::{Event, Recorder, Reporter},
+    runtime::events::{Event, EventType, Recorder, Reporter},
 };
 use opamp::text::shorten;
+use opamp_operator_core::events::{Severity, Transition};
 use tokio::time::timeout;
 
 use super::describe;
@@ -24,17 +24,6 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The component that reports the events.
 const CONTROLLER: &str = "opamp-operator";
-
-/// A change to report in an event.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Transition {
-    /// Whether the change needs attention.
-    pub severity: Severity,
-    /// The reason of the condition, or another word in the same format.
-    pub reason: &'static str,
-    /// The text for users.
-    pub note: String,
-}
 
 /// Publishes events.
 #[derive(Clone)]
@@ -59,7 +48,10 @@ impl Publisher {
             // recorder for all events, users would read an outdated note.
             let recorder = Recorder::new(self.client.clone(), self.reporter.clone());
             let event = Event {
-                type_: severity,
+                type_: match severity {
+                    Severity::Normal => EventType::Normal,
+                    Severity::Warning => EventType::Warning,
+                },
                 reason: reason.into(),
                 note: Some(note).filter(|note| !note.is_empty()),
                 action: "Reconcile".into(),

@@ -20,7 +20,7 @@ mod watch_ages;
 pub use backoff::WatchBackoff;
 pub use client::{client_without_retry, watch_config};
 pub use error::describe;
-pub use object_cache::{ObjectCache, ObjectCacheKey, ObjectChange, ObjectKey, WatchNamespace};
+pub use object_cache::{ObjectCache, ObjectCacheKey, ObjectChange, WatchNamespace};
 pub use rate_limiter::RateLimits;
 pub use requests::{ApiRequests, RequestError};
 pub use scope::Scope;

@@ -177,7 +177,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::fuzz::cost;
 
     #[test]
     fn removes_managed_fields_from_objects_lists_and_events() {
@@ -202,7 +201,7 @@ mod tests {
     fn deep_managed_fields_cost_no_more_than_their_text() {
         let fields = format!("{}{{}}{}", r#"{"f:a":"#.repeat(100_000), "}".repeat(100_000));
         let object = format!(r#"{{"metadata":{{"managedFields":[{{"fieldsV1":{fields}}}]}}}}"#);
-        let bound = cost::Bound { memory: 0, memory_per_byte: 1 };
+        let bound = input_cost::Bound { memory: 0, memory_per_byte: 1 };
         assert_eq!(bound.check(object.len(), || prune(object.into())), r#"{"metadata":{}}"#);
     }
 

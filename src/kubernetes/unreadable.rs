@@ -18,11 +18,10 @@ use opamp::{
     shares::ShareKey,
     text::shorten,
 };
+use opamp_operator_api::ObjectKey;
 use opamp_server::work::without_stalling;
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::value::RawValue;
-
-use super::ObjectKey;
 
 /// Maximum length of the path of a field in a message, in bytes. It can contain the keys of maps.
 const MAX_PATH_BYTES: usize = 200;

@@ -24,16 +24,18 @@ use kube::{
     },
 };
 use opamp::memory::MemoryBudget;
+use opamp_operator_api::ObjectKey;
+use opamp_operator_core::events::{Severity, Transition};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    ObjectKey, Scope, WatchAges, WatchBackoff, WatchNamespace,
+    Scope, WatchAges, WatchBackoff, WatchNamespace,
     client::configure_for_watches,
     error::describe_watch,
-    events::{Publisher, Severity, Transition},
+    events::Publisher,
     responses::pruning,
     unreadable::{Kept, ObjectDecoder, RawObject, Unreadable},
     watch_config,

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use kube::{Client, Resource as _};
+use opamp_operator_api::{agent_fleet::AgentFleet, crds};
 use tokio::time::timeout;
 
-use crate::{
-    api::{agent_fleet::AgentFleet, crds},
-    kubernetes::RequestError,
-};
+use crate::kubernetes::RequestError;
 
 /// Timeout of the request. A server that does not answer in time is treated as unavailable.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

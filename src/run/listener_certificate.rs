@@ -6,9 +6,10 @@ use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
+use opamp_operator_api::ObjectKey;
 use opamp_server::{ListenerMetrics, ServerCertificate};
 
-use crate::kubernetes::{Kept, ObjectKey, WatchClient};
+use crate::kubernetes::{Kept, WatchClient};
 
 const CERTIFICATE: &str = "tls.crt";
 const KEY: &str = "tls.key";

@@ -31,7 +31,10 @@ use self::{
     task::OperatorTask,
 };
 use crate::{
-    agent_status::{agent_cache::AgentCache, metrics::StatusWriterMetrics as WriterMetrics, writer::StatusWriter},
+    agents::{
+        cache::AgentCache,
+        writer::{StatusWriter, metrics::StatusWriterMetrics as WriterMetrics},
+    },
     authentication::Authenticator,
     bridge::{self, Bridge},
     certificates::{
@@ -39,7 +42,7 @@ use crate::{
     },
     command_line::RunArguments,
     controllers, effective_configs,
-    fleets::{self, FleetCache, FleetWatcher},
+    fleet_cache::{FleetCache, FleetWatcher},
     kubernetes::{
         Scope,
         events::Publisher,
@@ -239,7 +242,7 @@ impl ServingParts {
         let writer =
             StatusWriter::new(settings.holder.clone(), &settings.namespace, settings.writer_limits(), writer_metrics);
         let metrics = registry.sub_registry_with_prefix(PREFIX);
-        let fleet_metrics = fleets::fleet_watch::FleetMetrics::register(metrics);
+        let fleet_metrics = crate::fleet_cache::FleetMetrics::register(metrics);
         let (fleet_watcher, fleet_cache) =
             FleetWatcher::new(settings.watches.clone(), scope.clone(), settings.policy(), fleet_metrics);
         let effective_configs = effective_configs::Store::new(scope.clone(), writer.requests());

@@ -4,20 +4,19 @@ use std::{env, fs, time::Duration};
 
 use anyhow::{Context as _, anyhow, ensure};
 use kube::{Client, Config};
+use opamp_operator_api::{ObjectKey, secrets::SERVER_SECRET_NAME};
+use opamp_operator_core::{fleets::Policy, revisions::revision::SecretContent};
 use opamp_server::{CertificateHeader, Endpoint, ListenerTls, Proxies, ProxyProtocol, raise_descriptor_limit};
 use prometheus_client::{metrics::gauge::ConstGauge, registry::Registry};
 
 use super::memory::{ReplicaMemory, container_limit};
 use crate::{
-    agent_status::{object_limit::ObjectLimits, writer::WriterLimits},
-    api::secrets::SERVER_SECRET_NAME,
+    agents::writer::{WriterLimits, object_limit::ObjectLimits},
     bridge,
     certificates::server_names::server_names,
     command_line::{RunArguments, replica_name},
     controllers::namespace_check::forbidden_namespaces,
-    fleets::Policy,
-    kubernetes::{ObjectKey, RateLimits, Scope, WatchClient, client_without_retry, leases::HolderIdentity},
-    revisions::revision::SecretContent,
+    kubernetes::{RateLimits, Scope, WatchClient, client_without_retry, leases::HolderIdentity},
 };
 
 /// The validated settings of the operator, and its connection to the API server.

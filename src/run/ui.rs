@@ -7,8 +7,8 @@ use tokio::net::TcpListener;
 
 use super::{admin, settings::OperatorSettings};
 use crate::{
-    agent_status::agent_cache::AgentCache,
-    fleets::FleetCache,
+    agents::cache::AgentCache,
+    fleet_cache::FleetCache,
     kubernetes::ApiRequests,
     ui::{feed::OverviewFeed, server::UiServer},
 };

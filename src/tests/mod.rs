@@ -1,5 +1,4 @@
-//! Tests of the project as a whole: the docs match the code, and modules depend on each other in one direction only.
+//! Tests that the docs and the generated files match the code.
 
 mod documentation;
 mod generated;
-mod module_rules;

@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use super::overview::Overview;
-use crate::{agent_status::agent_cache::AgentCache, fleets::FleetCache};
+use crate::{agents::cache::AgentCache, fleet_cache::FleetCache};
 
 /// Changes within this period reach viewers as one.
 const MERGE_PERIOD: Duration = Duration::from_millis(250);

@@ -5,6 +5,12 @@ use std::cmp::Ordering;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use maud::{Markup, html};
+use opamp_operator_api::{
+    condition::{ConditionType, find},
+    freeze::Freeze,
+    rollout::RolloutPhase,
+    selector::AttributeSelector,
+};
 use strum::IntoEnumIterator as _;
 
 use super::{
@@ -12,12 +18,6 @@ use super::{
     overview::{CellState, FleetField, Overview},
     selection::{AgentListing, ViewerSelection, link},
     table,
-};
-use crate::api::{
-    condition::{ConditionType, find},
-    freeze::Freeze,
-    rollout::RolloutPhase,
-    selector::AttributeSelector,
 };
 
 /// How many errors the page lists, and how many agents for each. The table has all.
@@ -87,7 +87,7 @@ fn headline(field @ FleetField { status, rollout, .. }: &FleetField) -> (CellSta
         "RolledBack" | "RolloutAborted" if status.current_revision.is_some() => {
             // Before the first step, the operator counts failed templates, but sends nothing.
             let affected = if rollout.step_number() == 0 { 0 } else { count(rollout.agents.given) };
-            let spared = number(count(rollout.agents.concerned).saturating_sub(affected));
+            let spared = number(count(rollout.agents.affected).saturating_sub(affected));
             let text = format!("rolled back: {} affected, {spared} not reached by this attempt", agents(affected));
             (CellState::Failed, text)
         }
@@ -163,12 +163,12 @@ fn canvas(field: &FleetField) -> Markup {
 
 fn steps(FleetField { fleet, rollout, cells, reached, .. }: &FleetField) -> Markup {
     // Steps count only the agents whose offer changes. These are spread evenly over the field.
-    let concerned = usize::try_from(rollout.agents.concerned).unwrap_or_default().max(1);
+    let affected = usize::try_from(rollout.agents.affected).unwrap_or_default().max(1);
     let selected = |selector: &AttributeSelector| {
         cells.iter().filter(|cell| selector.matches(|key| cell.agent.attributes.get(key))).count()
     };
     html! { ol #steps aria-label="Steps" { @for (position, step) in (1_usize..).zip(&fleet.spec.rollout.steps) {
-        @let estimate = step.selector.as_ref().map_or_else(|| step.size(concerned) * cells.len() / concerned, selected);
+        @let estimate = step.selector.as_ref().map_or_else(|| step.size(affected) * cells.len() / affected, selected);
         @let (end, state, text) = match (position.cmp(&rollout.step_number()), rollout.phase) {
             (Ordering::Less, _) => (estimate, CellState::New, "passed"),
             (Ordering::Equal, RolloutPhase::Progressing) => (*reached, CellState::Applying, "running"),

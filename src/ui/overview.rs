@@ -4,16 +4,18 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use jiff::Timestamp;
 use opamp::InstanceUid;
-
-use crate::{
-    agent_status::agent_summary::{AgentSummary, OfferProgress},
-    api::{
-        agent_fleet::{AgentFleet, AgentFleetStatus},
-        condition::ConditionStatus,
-        rollout::{RolloutPhase, RolloutStatus},
+use opamp_operator_api::{
+    ObjectKey,
+    agent_fleet::{AgentFleet, AgentFleetStatus},
+    condition::ConditionStatus,
+    rollout::{RolloutPhase, RolloutStatus},
+};
+use opamp_operator_core::{
+    agent_summary::AgentSummary,
+    rollout::{
+        order::{Bucket, Threshold},
+        progress::OfferProgress,
     },
-    fleets::{Bucket, Threshold},
-    kubernetes::ObjectKey,
 };
 
 /// A shorter host name may appear in an error by accident.

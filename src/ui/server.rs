@@ -12,13 +12,13 @@ use http_body_util::{BodyExt as _, Full, StreamBody, combinators::UnsyncBoxBody}
 use hyper::body::Frame;
 use kube::{Api, Client};
 use maud::{Markup, html};
+use opamp_operator_api::agent::Agent;
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::{elements::state, feed::OverviewFeed, fleets, selection::ViewerSelection, timeline};
 use crate::{
-    api::agent::Agent,
-    fleets::FleetCache,
+    fleet_cache::FleetCache,
     kubernetes::{ApiRequests, WatchAges},
 };
 

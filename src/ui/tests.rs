@@ -3,6 +3,11 @@ use std::{sync::Arc, time::Duration};
 use http::{Method, Request, Response};
 use http_body_util::BodyExt as _;
 use kube::{Client, client::Body};
+use opamp_operator_api::agent_fleet::AgentFleet;
+use opamp_operator_core::fleets::{
+    FleetEntry, FleetSnapshot, Policy,
+    fleet::{Offering, RevisionReferences},
+};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
@@ -15,12 +20,8 @@ use super::{
     timeline,
 };
 use crate::{
-    agent_status::agent_cache::AgentCache,
-    api::agent_fleet::AgentFleet,
-    fleets::{
-        FleetCache, FleetEntry, FleetSnapshot, Policy,
-        fleet::{Offering, RevisionReferences},
-    },
+    agents::cache::AgentCache,
+    fleet_cache::FleetCache,
     kubernetes::{ApiRequests, RateLimits, WatchAges},
 };
 

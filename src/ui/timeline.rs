@@ -4,21 +4,22 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt as _;
 use maud::{Markup, html};
+use opamp_operator_api::{
+    agent::{Agent, AgentStatus},
+    condition::{ConditionType, find},
+    identity::Identity,
+    reasons::AgentReason,
+};
+use opamp_operator_core::{
+    agent_summary::AgentSummary,
+    fleets::{EnrollingClient, FleetEntry, FleetSnapshot},
+    rollout::progress::OfferProgress,
+};
 
 use super::{
     elements::{copy_button, time},
     overview::{AgentCell, CellState},
     selection::ViewerSelection,
-};
-use crate::{
-    agent_status::agent_summary::{AgentSummary, OfferProgress},
-    api::{
-        agent::{Agent, AgentStatus},
-        condition::{ConditionType, find},
-        identity::Identity,
-        reasons::AgentReason,
-    },
-    fleets::{EnrollingClient, FleetEntry, FleetSnapshot},
 };
 
 struct TimelineEntry<'a> {

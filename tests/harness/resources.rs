@@ -1,7 +1,7 @@
 //! Short builders for custom resources in tests.
 
 use kube::api::ApiResource;
-use opamp_operator::api::{
+use opamp_operator_api::{
     agent::Agent, agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings,
     remote_config::RemoteConfig,
 };

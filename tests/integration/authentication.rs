@@ -5,12 +5,13 @@ use std::{sync::Arc, time::Duration};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use kube::{Client, Config};
 use opamp_operator::{
-    api::agent_fleet::AgentFleet,
     authentication::{Authenticator, principal::Principal},
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
-    fleets::{FleetCache, FleetEntry, Policy, fleet::Offering},
+    fleet_cache::FleetCache,
     kubernetes::{Scope, WatchClient, client_without_retry, events::Publisher},
 };
+use opamp_operator_api::agent_fleet::AgentFleet;
+use opamp_operator_core::fleets::{FleetEntry, Policy, fleet::Offering};
 use opamp_server::{ConnectionRefusal, Peer, Protection};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::json;

@@ -5,7 +5,7 @@ use kube::{
     Client,
     api::{Api, ApiResource, DynamicObject, PostParams},
 };
-use opamp_operator::api::{
+use opamp_operator_api::{
     agent::Agent,
     agent_fleet::AgentFleet,
     agent_package::AgentPackage,

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use kube::ResourceExt as _;
-use opamp_operator::api::{
+use opamp_operator_api::{
     agent::{Access, Agent},
     condition::{self, ConditionType},
     reasons::AgentReason,

@@ -15,7 +15,7 @@ use kube::{
     runtime::{WatchStreamExt as _, reflector, watcher},
 };
 use opamp::{InstanceUid, reports::Attributes};
-use opamp_operator::api::{agent::Agent, agent_fleet::AgentFleet};
+use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

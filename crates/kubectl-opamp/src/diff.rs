@@ -8,12 +8,12 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use kube::ResourceExt as _;
 use opamp::{InstanceUid, messages::ServerToAgent, offers::OfferHash};
-use opamp_operator::{
-    api::{
-        agent::Agent,
-        agent_fleet::{AgentFleet, RevisionOutcome},
-        remote_config::ConfigFormat,
-    },
+use opamp_operator_api::{
+    agent::Agent,
+    agent_fleet::{AgentFleet, RevisionOutcome},
+    remote_config::ConfigFormat,
+};
+use opamp_operator_core::{
     fleets::LoadedRevision,
     revisions::{
         revision::{ContentOrigin, Revision, SecretContent},

@@ -8,7 +8,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Resource as _, ResourceExt as _, api::PostParams};
-use opamp_operator::api::{
+use opamp_operator_api::{
     FLEET_LABEL,
     agent_fleet::AgentFleet,
     connection_settings::ConnectionSettings,

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use kube::ResourceExt as _;
 use opamp::reports::Attributes;
-use opamp_operator::api::{
+use opamp_operator_api::{
     agent::{Agent, AgentStatus},
     agent_fleet::AgentFleet,
     condition::{self, ConditionType},

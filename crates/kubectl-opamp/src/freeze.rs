@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail, ensure};
 use jiff::Timestamp;
 use kube::ResourceExt as _;
-use opamp_operator::api::{
+use opamp_operator_api::{
     agent_fleet::AgentFleet,
     freeze::{FREEZE_ANNOTATION, Freeze},
     rollout::RolloutPhase,

@@ -8,7 +8,7 @@ use kube::{
     ResourceExt as _,
     api::{Patch, PatchParams},
 };
-use opamp_operator::api::{agent::Agent, agent_fleet::AgentFleet};
+use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet};
 use serde_json::json;
 
 use crate::{

@@ -7,7 +7,7 @@ use clap::builder::styling::Style;
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use kube::ResourceExt as _;
-use opamp_operator::api::{
+use opamp_operator_api::{
     agent::Agent,
     agent_fleet::{AgentFleet, AgentFleetStatus},
     condition::{self, ConditionType},

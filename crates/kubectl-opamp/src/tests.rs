@@ -2,13 +2,11 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::CommandFactory as _;
-use opamp_operator::{
-    api::{
-        agent::{Access, Agent},
-        agent_fleet::AgentFleet,
-    },
-    revisions::revision::Revision,
+use opamp_operator_api::{
+    agent::{Access, Agent},
+    agent_fleet::AgentFleet,
 };
+use opamp_operator_core::revisions::revision::Revision;
 use serde_json::{Value, from_value, json};
 
 use super::*;

@@ -94,15 +94,10 @@ pub fn proxy_protocol(input: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "../../../fuzz/corpus_runner.rs"]
-mod corpus_runner;
-#[cfg(test)]
-#[path = "../../../fuzz/cost.rs"]
-pub(crate) mod cost;
-
-#[cfg(test)]
 mod tests {
-    use super::{corpus_runner::run_corpus, *};
+    use input_cost::run_corpus;
+
+    use super::*;
 
     #[test]
     fn websocket_decoder_handles_the_mutated_corpus() {

@@ -81,7 +81,7 @@ mod tests {
     use prost::encoding::{encode_key, encode_varint};
 
     use super::*;
-    use crate::{fuzz::cost, inbound::decode};
+    use crate::inbound::decode;
 
     fn field(number: u32, content: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -104,7 +104,7 @@ mod tests {
 
     fn decode_within_bounds(fields: &[u8]) -> Result<(), Violation> {
         let payload = [&field(1, &[1; 16]), fields].concat();
-        cost::MESSAGE.check(payload.len(), || decode(payload.into()).map(drop))
+        input_cost::MESSAGE.check(payload.len(), || decode(payload.into()).map(drop))
     }
 
     #[test]

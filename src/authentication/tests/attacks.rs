@@ -1,5 +1,6 @@
 //! Tests which clients are admitted and which are refused.
 
+use opamp_operator_api::FLEET_LABEL;
 use opamp_server::{ClientCertificates as _, ConnectionRefusal};
 use rustls_pki_types::UnixTime;
 use serde_json::json;
@@ -9,7 +10,6 @@ use super::{
     certificates::{Ca, date, uri},
     client, fleet, jwt, secret, token_secret,
 };
-use crate::api::FLEET_LABEL;
 
 const USER: &str = "system:serviceaccount:telemetry:collector";
 

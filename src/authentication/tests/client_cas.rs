@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
+use opamp_operator_api::ObjectKey;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -14,7 +15,6 @@ use crate::{
         client_ca_owners::OWNERS_NAME, client_verifier::TrustedIssuer, config_maps::config_map, tests::at,
         trust_store::TrustStore,
     },
-    kubernetes::ObjectKey,
 };
 
 /// Starts with a Secret in `telemetry` and one in `bank`, which no fleet names yet.

@@ -11,6 +11,8 @@ use std::{io, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
+use opamp_operator_api::agent_fleet::AgentFleet;
+use opamp_operator_core::fleets::{AnonymousNamespaces, FleetEntry, Policy, fleet::Offering};
 use opamp_server::{ConnectionRefusal, Peer, Protection, now};
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
@@ -24,10 +26,9 @@ use tracing::{
 use self::api_server::ApiServer;
 use super::{Authenticator, service_account::tests::token as jwt};
 use crate::{
-    api::agent_fleet::AgentFleet,
     authentication::principal::Principal,
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
-    fleets::{AnonymousNamespaces, FleetCache, FleetEntry, Policy, fleet::Offering},
+    fleet_cache::FleetCache,
     kubernetes::{Scope, events::Publisher},
 };
 

@@ -4,11 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
 use opamp::InstanceUid;
+use opamp_operator_api::FLEET_LABEL;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{TOKEN, TestAuthenticator, account_token, bearer, certificates::Ca, client, fleet, secret, token_secret};
-use crate::{api::FLEET_LABEL, authentication::principal::Principal};
+use crate::authentication::principal::Principal;
 
 fn edge(client_cas: &Value) -> Value {
     json!({"methods": ["ClientCertificate", "EnrollmentToken", "Basic", "ServiceAccount"], "clientCAs": client_cas})

@@ -16,6 +16,10 @@ use opamp::{
     shares::ShareKey,
     time::Now,
 };
+use opamp_operator_core::{
+    agent_summary::{Acceptance, AccessDenial, AgentSummary, RequestsSummary, RevisionSummary},
+    fleets::FleetEntry,
+};
 use thin_vec::ThinVec;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -30,13 +34,9 @@ use super::{
     status_owner::{RemoteSession, StatusOwner, StatusOwnership},
 };
 use crate::{
-    agent_status::{
-        agent_summary::{Acceptance, AccessDenial, AgentSummary, RequestsSummary, RevisionSummary},
-        retention::valid_object,
-    },
+    agents::retention::valid_object,
     authentication::{audit::AccessOutcome, principal::Principal},
     certificates::{csr::CertificateRequest, key::KeyId},
-    fleets::FleetEntry,
     kubernetes::leases::HolderIdentity,
 };
 

@@ -3,18 +3,15 @@
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use opamp::{offers::OfferKind, session::Presence};
+use opamp_operator_api::agent::{AgentTransport, CertificateStatus};
+use opamp_operator_core::agent_summary::Acceptance;
 
 use super::AgentState;
 use crate::{
-    agent_status::{
-        agent_summary::Acceptance,
-        agent_view::{
-            AgentView, AssignmentView, ConnectionSettingsView, ConnectionView, FleetOfferView, FleetView,
-            IssuedCertificateView, LivenessView, OfferConditionView, PrerequisitesView, UnmatchedCause,
-        },
-        encoding::hex,
+    agents::status::view::{
+        AgentView, AssignmentView, ConnectionSettingsView, ConnectionView, FleetOfferView, FleetView,
+        IssuedCertificateView, LivenessView, OfferConditionView, PrerequisitesView, UnmatchedCause,
     },
-    api::agent::{AgentTransport, CertificateStatus},
     authentication::principal::Proof,
     bridge::{
         assignment::DesiredConnectionSettings, client::AgentClient, connection_settings::AgentSettings,
@@ -71,7 +68,7 @@ impl AgentState {
         let Proof::Certificate { serial, .. } = &principal.proof else { return None };
         let not_after = principal.expires.filter(|_| principal.identity.issued_to() == Some(self.session.uid()))?;
         Some(CertificateStatus {
-            serial: hex(serial),
+            serial: hex::encode(serial),
             not_after: Time(not_after),
             secret_ref: None,
             in_use_since: Some(Time(since)),

@@ -8,15 +8,14 @@ use std::{sync::Arc, time::Duration};
 
 use jiff::{SignedDuration, Timestamp};
 use opamp::InstanceUid;
+use opamp_operator_api::{agent::Access, enrollment::Approval, identity::Identity};
+use opamp_operator_core::{
+    agent_summary::{Acceptance, AccessDenial, AgentSummary},
+    fleets::{EnrollingClient, FleetEntry, FleetSnapshot},
+};
 
 use super::{disconnect::DisconnectReason, status_owner::is_written_by};
-use crate::{
-    agent_status::agent_summary::{Acceptance, AccessDenial, AgentSummary},
-    api::{agent::Access, enrollment::Approval, identity::Identity},
-    authentication::principal::Principal,
-    fleets::{EnrollingClient, FleetEntry, FleetSnapshot},
-    kubernetes::leases::HolderIdentity,
-};
+use crate::{authentication::principal::Principal, kubernetes::leases::HolderIdentity};
 
 /// How long an agent with a new instance UID may use the certificate for its previous one. It requests its own
 /// certificate at once (CSR-11, AMB-13).

@@ -1,12 +1,9 @@
+use opamp_operator_api::{agent_fleet::AgentFleet, identity::Audience};
+use opamp_operator_core::fleets::{AnonymousNamespaces, Policy, fleet::Offering};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{
-    agent_status::agent_cache::AgentCache,
-    api::{agent_fleet::AgentFleet, identity::Audience},
-    authentication::principal::Proof,
-    fleets::{AnonymousNamespaces, Policy, fleet::Offering},
-};
+use crate::{agents::cache::AgentCache, authentication::principal::Proof};
 
 const OWN: &str = "opamp-system";
 /// The agent whose instance UID all clients use.

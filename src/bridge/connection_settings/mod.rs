@@ -14,17 +14,15 @@ use opamp::{
     offers::{EncodedOffer, connection_settings::Recipient},
     time::Now,
 };
+use opamp_operator_api::agent::{CertificateStatus, SecretName};
+use opamp_operator_core::{
+    agent_summary::Acceptance,
+    fleets::{FleetEntry, offers::connection_settings::MemberConnectionSettings},
+};
 
 use self::offer::{SettingsOffer, create_offer};
 use super::inputs::AgentInputs;
-use crate::{
-    agent_status::{
-        agent_summary::Acceptance,
-        agent_view::{ConnectionSettingsView, IssuedCertificateView},
-    },
-    api::agent::{CertificateStatus, SecretName},
-    fleets::{FleetEntry, offers::connection_settings::MemberConnectionSettings},
-};
+use crate::agents::status::view::{ConnectionSettingsView, IssuedCertificateView};
 
 /// The offer for one agent, and the state of the certificate in it.
 #[derive(Debug)]

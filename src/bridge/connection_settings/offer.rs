@@ -12,15 +12,15 @@ use opamp::{
         },
     },
 };
-
-use crate::{
-    certificates::certificate_secret::{AgentCertificate, IssuedCertificateBundle},
+use opamp_operator_core::{
     fleets::offers::{
         SharedOffers,
         connection_settings::{MemberConnectionSettings, SettingsUnavailable},
     },
     revisions::revision::SecretContent,
 };
+
+use crate::certificates::certificate_secret::{AgentCertificate, IssuedCertificateBundle};
 
 /// The connection settings that an agent is offered.
 #[derive(Clone, Debug)]
@@ -130,20 +130,18 @@ mod tests {
         messages::{OpAmpConnectionSettings, ServerToAgent},
         offers::connection_settings::Transport,
     };
+    use opamp_operator_api::ObjectKey;
+    use opamp_operator_core::revisions::connection_settings::{
+        HeaderValue, RevisionCertificate, RevisionConnection, RevisionConnectionSettings, RevisionHeader,
+        SourceReference,
+    };
     use prost::Message as _;
 
     use super::*;
-    use crate::{
-        certificates::{
-            certificate_secret::{KeyOrigin, Signer, StoredCertificate},
-            key::{KeyId, PrivateKey},
-            serial::Serial,
-        },
-        kubernetes::ObjectKey,
-        revisions::connection_settings::{
-            HeaderValue, RevisionCertificate, RevisionConnection, RevisionConnectionSettings, RevisionHeader,
-            SourceReference,
-        },
+    use crate::certificates::{
+        certificate_secret::{KeyOrigin, Signer, StoredCertificate},
+        key::{KeyId, PrivateKey},
+        serial::Serial,
     };
 
     const TAKES: u64 =

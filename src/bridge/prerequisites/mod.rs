@@ -13,17 +13,17 @@ use opamp::{
     reports::Attributes,
     session::Session,
 };
-
-use super::inputs::AgentInputs;
-use crate::{
-    agent_status::{
-        agent_summary::AgentSummary,
-        agent_view::{OfferConditionView, PrerequisitesView},
-        conditions::offer_result,
-    },
-    api::{condition::ConditionStatus, reasons::AgentReason},
+use opamp_operator_api::{condition::ConditionStatus, reasons::AgentReason};
+use opamp_operator_core::{
+    agent_summary::AgentSummary,
     fleets::{FleetEntry, LoadedRevision},
     revisions::validation::collector_config::RequiredComponent,
+};
+
+use super::inputs::AgentInputs;
+use crate::agents::status::{
+    conditions::offer_result,
+    view::{OfferConditionView, PrerequisitesView},
 };
 
 /// What an agent gets besides its configuration, or instead of it.

@@ -4,14 +4,16 @@ use opamp::{
     messages::AgentCapabilities as Capability,
     offers::{EncodedOffer, OfferKind, OfferState, packages::PackageSet},
 };
+use opamp_operator_api::reasons::AgentReason;
+use opamp_operator_core::{
+    fleets::offers::packages::package_set,
+    revisions::{packages::PackagesError, revision::SecretContent},
+};
 
 use super::AssignedAgent;
 use crate::{
-    agent_status::{agent_view::OfferConditionView, offers::packages::packages_installed},
-    api::reasons::AgentReason,
+    agents::status::{offers::packages::packages_installed, view::OfferConditionView},
     bridge::inputs::AgentInputs,
-    fleets::offers::packages::package_set,
-    revisions::{packages::PackagesError, revision::SecretContent},
 };
 
 impl AssignedAgent<'_> {

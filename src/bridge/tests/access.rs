@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use kube::runtime::watcher::Event;
 use opamp::{InstanceUid, messages::RemoteConfigStatuses};
+use opamp_operator_api::{
+    condition::ConditionType,
+    enrollment::{EnrollmentMethod, Gateway},
+};
 use opamp_server::CloseReason;
 use serde_json::json;
 
@@ -11,14 +15,9 @@ use super::{
     bench::{Agent, OWN, Replica, Socket, WRITE_DELAY, advance, fleet, namespace_of, new_uid, offered, settled},
     certificate_authority::{Leader, holder},
     credentials::{decide, edge, issued_to, next_year, principal, token, unavailable},
+    fleets::FleetBuilder as _,
 };
-use crate::{
-    agent_status::tests::api_server::ApiServer,
-    api::{
-        condition::ConditionType,
-        enrollment::{EnrollmentMethod, Gateway},
-    },
-};
+use crate::agents::writer::tests::api_server::ApiServer;
 
 #[tokio::test(start_paused = true)]
 async fn denied_or_revoked_agent_is_disconnected_and_cannot_rejoin() {

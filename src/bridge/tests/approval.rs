@@ -3,21 +3,19 @@
 use std::time::Duration;
 
 use opamp::messages::{RemoteConfigStatuses, ServerToAgent};
+use opamp_operator_api::{
+    condition::{ConditionType, find},
+    enrollment::Approval,
+    identity::Audience,
+};
+use opamp_operator_core::fleets::FleetEntry;
 use serde_json::json;
 
 use super::{
     bench::{Agent, Replica, Socket, advance, namespace_of, new_uid, offered},
     credentials::{decide, manual, principal, token, unavailable},
 };
-use crate::{
-    agent_status::tests::api_server::ApiServer,
-    api::{
-        condition::{ConditionType, find},
-        enrollment::Approval,
-        identity::Audience,
-    },
-    fleets::FleetEntry,
-};
+use crate::agents::writer::tests::api_server::ApiServer;
 
 #[tokio::test(start_paused = true)]
 async fn pending_agent_gets_no_configuration_until_it_is_approved() {

@@ -29,26 +29,31 @@ use tokio_util::sync::CancellationToken;
 use crate::authentication::principal::Principal;
 
 pub(super) use super::fleets::fleet;
+use opamp_operator_api::{
+    agent::AgentStatus,
+    condition::{ConditionType, find},
+};
+use opamp_operator_core::{
+    fleets::{AnonymousNamespaces, FleetEntry, Policy},
+    revisions::revision::SecretContent,
+};
+
 use super::{certificate_authority::FakeSubmitter, credentials::FakeCredentials};
 use crate::{
-    agent_status::{
-        agent_cache::AgentCache,
-        metrics::StatusWriterMetrics as WriterMetrics,
-        tests::api_server::ApiServer,
-        writer::{AgentViews, StatusWriter, WriterLimits},
-    },
-    api::{
-        agent::AgentStatus,
-        condition::{ConditionType, find},
+    agents::{
+        cache::AgentCache,
+        writer::{
+            AgentViews, StatusWriter, WriterLimits, metrics::StatusWriterMetrics as WriterMetrics,
+            tests::api_server::ApiServer,
+        },
     },
     bridge::{
         Bridge, BridgeDependencies, BridgeSettings, CredentialVerifier, SessionMetrics, SubmitCertificateRequest,
     },
     certificates::certificate_cache::CertificateCache,
     effective_configs::Store,
-    fleets::{AnonymousNamespaces, FleetCache, FleetEntry, Policy},
+    fleet_cache::FleetCache,
     kubernetes::{Scope, leases::HolderIdentity},
-    revisions::revision::SecretContent,
 };
 
 /// The operator's own namespace.

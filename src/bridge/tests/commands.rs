@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use opamp::{InstanceUid, messages::ComponentHealth};
+use opamp_operator_api::condition::ConditionType::{CommandSent, Ready};
 use opamp_server::now;
 use serde_json::{Value, json};
 
@@ -10,7 +11,6 @@ use super::{
     bench::{Agent, Replica, Socket, advance},
     credentials::{edge, token},
 };
-use crate::api::condition::ConditionType::{CommandSent, Ready};
 
 const PAST: &str = "2020-01-01T12:00:00.5Z";
 const ACCEPTS_RESTART: u64 = 0x400;

@@ -3,17 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use opamp::messages::{AgentCapabilities as Capability, AgentToServer, AvailableComponents, ComponentDetails};
+use opamp_operator_api::{
+    condition::{ConditionType, find},
+    remote_config::{ConfigFormat, TemplateMode},
+};
+use opamp_operator_core::revisions::revision::ContentOrigin;
 
 use super::{
     bench::{Agent, Replica, Socket, advance, fleet, offered},
-    fleets::with_file,
-};
-use crate::{
-    api::{
-        condition::{ConditionType, find},
-        remote_config::{ConfigFormat, TemplateMode},
-    },
-    revisions::revision::ContentOrigin,
+    fleets::{FleetBuilder as _, with_file},
 };
 
 fn offering(text: &str, template: TemplateMode) -> Replica {

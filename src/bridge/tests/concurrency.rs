@@ -3,14 +3,17 @@
 use std::{sync::Arc, thread, time::Duration};
 
 use opamp::{InstanceUid, messages::RemoteConfigStatuses as State, session::ConnectionId};
+use opamp_operator_api::condition::ConditionType;
 use opamp_server::{Agents as _, Connection, ConnectionTransport, Protection, now};
 use prost::Message as _;
 use serde_json::json;
 
-use super::bench::{Agent, Replica, advance, fleet, namespace_of};
+use super::{
+    bench::{Agent, Replica, advance, fleet, namespace_of},
+    fleets::FleetBuilder as _,
+};
 use crate::{
-    agent_status::{queue::Urgency, writer::AgentViews as _},
-    api::condition::ConditionType,
+    agents::writer::{AgentViews as _, queue::Urgency},
     authentication::principal::Principal,
     bridge::Bridge,
 };

@@ -4,11 +4,16 @@
 use std::time::Duration;
 
 use opamp::messages::{RemoteConfigStatuses as State, ServerToAgent};
+use opamp_operator_api::condition::ConditionType;
+use opamp_operator_core::fleets::FleetEntry;
 use opamp_server::now;
 use proptest::prelude::*;
 
-use super::bench::{Agent, OWN, Replica, Socket, advance, fleet, new_uid, settled, text};
-use crate::{agent_status::retention::surplus_objects, api::condition::ConditionType, fleets::FleetEntry};
+use super::{
+    bench::{Agent, OWN, Replica, Socket, advance, fleet, new_uid, settled, text},
+    fleets::FleetBuilder as _,
+};
+use crate::agents::retention::surplus_objects;
 
 const AGENTS: usize = 2;
 const NAMES: [&str; 2] = ["replica-a", "replica-b"];

@@ -10,20 +10,23 @@ use opamp::{
     messages::{RetryInfo, ServerToAgent, server_error_response::Details},
     time::Now,
 };
+use opamp_operator_api::{
+    enrollment::{Approval, EnrollmentMethod},
+    identity::{Audience, Identity},
+};
+use opamp_operator_core::fleets::FleetEntry;
 use opamp_server::{ConnectionRefusal, Peer};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::bench::{Replica, fleet, namespace_of};
+use super::{
+    bench::{Replica, fleet, namespace_of},
+    fleets::FleetBuilder as _,
+};
 use crate::{
-    api::{
-        enrollment::{Approval, EnrollmentMethod},
-        identity::{Audience, Identity},
-    },
     authentication::principal::{Principal, Proof, SecretDigest},
     bridge::CredentialVerifier,
-    fleets::FleetEntry,
 };
 
 pub(super) const TOKEN: &str = "token:telemetry/edge";

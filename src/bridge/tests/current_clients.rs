@@ -6,16 +6,13 @@ use opamp::messages::{
     AgentConfigFile, AgentConfigMap, AgentToServer, AnyValue, ArrayValue, ComponentHealth, EffectiveConfig, KeyValue,
     RemoteConfigStatuses, any_value::Value,
 };
+use opamp_operator_api::condition::{ConditionType, find};
+use opamp_operator_core::{fleets::FleetEntry, revisions::revision::ContentOrigin};
 use serde_json::json;
 
 use super::{
     bench::{Agent, Replica, advance, asks_for_all, fleet, offered, text},
-    fleets::with_file,
-};
-use crate::{
-    api::condition::{ConditionType, find},
-    fleets::FleetEntry,
-    revisions::revision::ContentOrigin,
+    fleets::{FleetBuilder as _, with_file},
 };
 
 const MANAGED: &str = "metadata:\n  labels:\n    opentelemetry.io/opamp-managed: \"true\"\n";

@@ -6,12 +6,14 @@ use opamp::{
     messages::{AgentToServer, CustomCapabilities, CustomMessage},
     session::custom::CustomMessageError,
 };
+use opamp_operator_api::custom_capability::CustomCapability;
+use opamp_operator_core::fleets::FleetEntry;
 
 use super::{
     bench::{Agent, Replica, fleet},
     credentials::manual,
+    fleets::FleetBuilder as _,
 };
-use crate::{api::custom_capability::CustomCapability, fleets::FleetEntry};
 
 const PAUSE: &str = "io.opentelemetry.pause";
 

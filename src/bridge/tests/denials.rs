@@ -5,17 +5,15 @@ use opamp::{
     InstanceUid,
     messages::{AgentToServer, AgentToServerFlags},
 };
+use opamp_operator_api::{condition::ConditionType::Accepted, enrollment::Gateway};
+use opamp_operator_core::fleets::FleetEntry;
 use opamp_server::CloseReason;
 
 use super::{
     bench::{Agent, Replica, new_uid, offered, settled},
     credentials::{decide, edge, issued_to, next_year, token},
 };
-use crate::{
-    api::{condition::ConditionType::Accepted, enrollment::Gateway},
-    authentication::principal::Principal,
-    fleets::FleetEntry,
-};
+use crate::authentication::principal::Principal;
 
 fn certificate_of(uid: InstanceUid) -> Principal {
     issued_to(uid, 1, next_year())

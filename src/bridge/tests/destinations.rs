@@ -6,10 +6,13 @@ use opamp::messages::{
     AgentToServer, ConnectionSettingsOffers, ConnectionSettingsStatus, ConnectionSettingsStatuses, Headers,
     OtherConnectionSettings,
 };
+use opamp_operator_core::{fleets::FleetEntry, revisions::connection_settings::to_revision_settings};
 use serde_json::{Value, json};
 
-use super::bench::{Agent, Replica, fleet};
-use crate::{fleets::FleetEntry, revisions::connection_settings::to_revision_settings};
+use super::{
+    bench::{Agent, Replica, fleet},
+    fleets::FleetBuilder as _,
+};
 
 /// The capabilities for own traces, own metrics, own logs, OpAMP and other destinations.
 const ALL_SECTIONS: u64 = 0x3e0;

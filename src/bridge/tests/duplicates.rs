@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use opamp::messages::RemoteConfigStatuses as State;
+use opamp_operator_api::condition::ConditionType;
 
-use super::bench::{Agent, Replica, WRITE_DELAY, advance, asks_for_all, fleet, new_uid, offered};
-use crate::api::condition::ConditionType;
+use super::{
+    bench::{Agent, Replica, WRITE_DELAY, advance, asks_for_all, fleet, new_uid, offered},
+    fleets::FleetBuilder as _,
+};
 
 fn replica() -> Replica {
     Replica::alone(vec![fleet("telemetry", "edge").giving("first")])
@@ -106,7 +109,11 @@ async fn status_shows_http_after_an_agent_leaves_a_dead_websocket() {
     for _ in 0..2 {
         replica.settled().await;
         let connection = replica.status(agent.uid).connection.expect("a connection");
-        assert_eq!((connection.transport, connection.epoch), (crate::api::agent::AgentTransport::Http, 2), "at once");
+        assert_eq!(
+            (connection.transport, connection.epoch),
+            (opamp_operator_api::agent::AgentTransport::Http, 2),
+            "at once"
+        );
         replica.poll(&agent.report_of(&hash, State::Applied));
     }
     assert_eq!(replica.condition(agent.uid, ConditionType::Connected), "True, SessionOpen");

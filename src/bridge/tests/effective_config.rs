@@ -14,26 +14,28 @@ use opamp::{
     },
     session::{ConnectionId, Outbound},
 };
+use opamp_operator_api::{ObjectKey, agent::NotStored, agent_fleet::AgentFleet};
+use opamp_operator_core::{
+    fleets::{AnonymousNamespaces, FleetEntry, Policy, fleet::Offering},
+    revisions::revision::SecretContent,
+};
 use opamp_server::{Agents as _, Connection, ConnectionTransport, Protection, now};
 use prost::Message as _;
 use serde_json::json;
 
 use super::{certificate_authority::FakeSubmitter, credentials::FakeCredentials};
 use crate::{
-    agent_status::{
-        agent_cache::AgentCache,
-        agent_view::{EffectiveConfigTextView, EffectiveConfigView},
-        metrics::StatusWriterMetrics as WriterMetrics,
-        writer::{AgentViews as _, StatusWriter, WriterLimits},
+    agents::{
+        cache::AgentCache,
+        status::view::{EffectiveConfigTextView, EffectiveConfigView},
+        writer::{AgentViews as _, StatusWriter, WriterLimits, metrics::StatusWriterMetrics as WriterMetrics},
     },
-    api::{agent::NotStored, agent_fleet::AgentFleet},
     authentication::principal::Principal,
     bridge::{Bridge, BridgeDependencies, BridgeSettings, SessionMetrics},
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
     effective_configs::{EffectiveConfigStorageResult, Store, StoreObserver as _},
-    fleets::{AnonymousNamespaces, FleetCache, FleetEntry, Policy, fleet::Offering},
-    kubernetes::{ObjectKey, Scope, leases::HolderIdentity},
-    revisions::revision::SecretContent,
+    fleet_cache::FleetCache,
+    kubernetes::{Scope, leases::HolderIdentity},
 };
 
 const CANARY: &str = "canary-7d1f0c55e2";

@@ -3,18 +3,18 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use jiff::Timestamp;
-
-pub(super) use crate::fleets::test_fleet as fleet;
-use crate::{
-    api::remote_config::{ConfigFormat, TemplateMode},
+use opamp_operator_api::remote_config::{ConfigFormat, TemplateMode};
+pub(super) use opamp_operator_core::fixtures::fleet;
+use opamp_operator_core::{
     fleets::{
-        FleetEntry, LoadedRevision, Threshold,
+        FleetEntry, LoadedRevision,
         fleet::{Offering, Revisions},
     },
     revisions::{
         connection_settings as frozen,
         revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
     },
+    rollout::order::Threshold,
 };
 
 /// Returns a revision that offers a file with this text to every agent.
@@ -39,26 +39,27 @@ pub(super) fn with_file(text: &str, origin: ContentOrigin) -> Revision {
     }
 }
 
-impl FleetEntry {
+/// Changes what a fleet offers, and to whom.
+pub(super) trait FleetBuilder: Sized {
     /// Offers a file with this text to every agent.
-    pub(super) fn giving(self, text: &str) -> Self {
+    fn giving(self, text: &str) -> Self {
         self.giving_file(text, ContentOrigin::Inline)
     }
 
     /// Offers a file with this text from a Secret to every agent.
-    pub(super) fn giving_secret(self, text: &str) -> Self {
+    fn giving_secret(self, text: &str) -> Self {
         self.giving_file(text, ContentOrigin::Secret)
     }
 
     /// Offers a template with this source to every agent.
-    pub(super) fn rendering(self, source: &str) -> Self {
+    fn rendering(self, source: &str) -> Self {
         let mut revision = with_file(source, ContentOrigin::Inline);
-        revision.entries[0].template = crate::api::remote_config::TemplateMode::Jinja;
+        revision.entries[0].template = opamp_operator_api::remote_config::TemplateMode::Jinja;
         self.giving_revision(revision)
     }
 
     /// Offers these connection settings and a file with this text to every agent.
-    pub(super) fn connecting(self, text: &str, settings: frozen::RevisionConnectionSettings) -> Self {
+    fn connecting(self, text: &str, settings: frozen::RevisionConnectionSettings) -> Self {
         let revision = Revision { opamp: Some(settings), ..with_file(text, ContentOrigin::Inline) };
         self.giving_revision(revision)
     }
@@ -68,7 +69,14 @@ impl FleetEntry {
     }
 
     /// Offers this revision to every agent.
-    pub(super) fn giving_revision(mut self, revision: Revision) -> Self {
+    fn giving_revision(self, revision: Revision) -> Self;
+
+    /// Selects only agents with this operating system.
+    fn selecting(self, os: &str) -> Self;
+}
+
+impl FleetBuilder for FleetEntry {
+    fn giving_revision(mut self, revision: Revision) -> Self {
         let created = Timestamp::from_second(self.history.len().try_into().unwrap()).unwrap();
         self.history.push((revision.hash().to_string(), created));
         let loaded = Arc::new(LoadedRevision::new(revision.hash(), revision));
@@ -86,8 +94,7 @@ impl FleetEntry {
         Self { offering: Offering::Revisions(revisions), ..self }
     }
 
-    /// Selects only agents with this operating system.
-    pub(super) fn selecting(mut self, os: &str) -> Self {
+    fn selecting(mut self, os: &str) -> Self {
         self.selector.match_attributes = BTreeMap::from([("os.type".into(), os.into())]);
         self
     }

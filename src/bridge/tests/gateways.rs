@@ -6,13 +6,14 @@ use opamp::messages::{
     AgentToServer, AgentToServerFlags, ConnectionSettingsStatuses as State, RetryInfo, ServerToAgent,
     server_error_response::Details,
 };
+use opamp_operator_api::condition::ConditionType;
 use prost::Message as _;
 
 use super::{
     bench::{Agent, Replica, advance, fleet, new_uid, text},
+    fleets::FleetBuilder as _,
     settings::{able, about, by_token, plain, settings},
 };
-use crate::api::condition::ConditionType;
 
 const BAD_REQUEST: i32 = 1;
 const UNAVAILABLE: i32 = 2;

@@ -7,6 +7,7 @@ use opamp::{
     InstanceUid,
     messages::{AgentToServer, AgentToServerFlags, RemoteConfigStatuses},
 };
+use opamp_operator_api::condition::ConditionType;
 use opamp_server::CloseReason;
 use serde_json::json;
 
@@ -14,7 +15,7 @@ use super::{
     bench::{Agent, Replica, WRITE_DELAY, advance, new_uid, offered, settled},
     credentials::{TOKEN, edge, identity_of, issued_to, next_year, principal, token},
 };
-use crate::{agent_status::tests::api_server::ApiServer, api::condition::ConditionType};
+use crate::agents::writer::tests::api_server::ApiServer;
 
 #[tokio::test(start_paused = true)]
 async fn client_with_another_identity_cannot_change_an_existing_agent() {

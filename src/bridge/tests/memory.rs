@@ -8,15 +8,13 @@ use opamp::{
     },
     shares::ShareKey,
 };
+use opamp_operator_core::{fixtures::fleet, fleets::FleetEntry};
 use opamp_server::AuthenticatedClient as _;
 
 use super::{
     bench::{Agent, MEMORY, Replica, advance, offered, text},
     credentials::{principal, token},
-};
-use crate::{
-    fleets::{FleetEntry, test_fleet as fleet},
-    fuzz::cost,
+    fleets::FleetBuilder as _,
 };
 
 /// Returns a fleet that admits the token of its namespace.
@@ -50,7 +48,7 @@ async fn large_reports_of_one_token_are_refused_with_a_reason_while_others_are_s
     early.join(&early_socket).expect("an offer");
     let socket = replica.open_by(&token());
     let fill = || (0..900).find_map(|_| socket.send_one(&large_report(&mut Agent::new())).error_response);
-    let (refusal, kept) = cost::kept_memory(fill);
+    let (refusal, kept) = input_cost::kept_memory(fill);
     assert!(refusal.expect("a refusal").error_message.contains("share of the operator's memory"));
     let paid = replica.bridge.settings.memory.used();
     assert!(kept <= paid && paid < MEMORY * 85 / 100, "keeps {kept} bytes, pays for {paid}");
@@ -62,7 +60,7 @@ async fn large_reports_of_one_token_are_refused_with_a_reason_while_others_are_s
 async fn small_session_pays_for_the_memory_that_it_keeps() {
     let replica = Replica::alone(vec![of_tokens(fleet("telemetry", "edge").giving("a: 1"))]);
     let socket = replica.open_by(&token());
-    let ((), kept) = cost::kept_memory(|| (0..500).for_each(|_| drop(Agent::new().join(&socket))));
+    let ((), kept) = input_cost::kept_memory(|| (0..500).for_each(|_| drop(Agent::new().join(&socket))));
     let paid = replica.bridge.settings.memory.used();
     assert!((kept..3 * kept).contains(&paid), "keeps {kept} bytes, pays for {paid}");
 }

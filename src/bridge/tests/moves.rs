@@ -1,9 +1,12 @@
 //! The namespace of an agent's object.
 
+use opamp_operator_api::condition::ConditionType;
 use serde_json::json;
 
-use super::bench::{Agent, OWN, Replica, fleet, namespace_of, text};
-use crate::api::condition::ConditionType;
+use super::{
+    bench::{Agent, OWN, Replica, fleet, namespace_of, text},
+    fleets::FleetBuilder as _,
+};
 
 #[tokio::test(start_paused = true)]
 async fn agent_object_moves_only_if_no_fleet_in_its_namespace_matches() {
@@ -11,7 +14,7 @@ async fn agent_object_moves_only_if_no_fleet_in_its_namespace_matches() {
     let (socket, mut agent) = (replica.open(), Agent::new());
     agent.join(&socket);
     replica.settled().await;
-    let higher = crate::fleets::FleetEntry { priority: 100, ..fleet("two", "edge").giving("of two") };
+    let higher = opamp_operator_core::fleets::FleetEntry { priority: 100, ..fleet("two", "edge").giving("of two") };
     for (case, fleets, home, pushed) in [
         ("one elsewhere is better", vec![fleet("one", "edge").giving("of one"), higher.clone()], "one", None),
         ("there is none any more", vec![], "one", None),

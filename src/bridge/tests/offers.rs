@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use opamp::messages::{AgentToServer, RemoteConfigStatuses as State};
+use opamp_operator_api::condition::ConditionType;
 
 use super::{
     bench::{Agent, Replica, WRITE_DELAY, advance, asks_for_all, fleet, offered, patches, text},
+    fleets::FleetBuilder as _,
     requests::asking,
 };
-use crate::api::condition::ConditionType;
 
 #[tokio::test(start_paused = true)]
 async fn first_report_is_answered_with_the_fleets_configuration() {

@@ -6,20 +6,14 @@ use opamp::messages::{
     AgentCapabilities as Capability, AgentToServer, DownloadableFile, Header, Headers, PackageDownloadDetails,
     PackageStatus, PackageStatusEnum as State, PackageStatuses, PackagesAvailable, RemoteConfigStatuses, ServerToAgent,
 };
-use serde_json::json;
-
-use super::{
-    bench::{Agent, Replica, Socket, advance, fleet, offered, text},
-    fleets::with_file,
-};
-use crate::{
-    api::{
-        agent_package::AgentPackage,
-        condition::{
-            ConditionType::{ConfigApplied, PackagesInstalled},
-            find,
-        },
+use opamp_operator_api::{
+    agent_package::AgentPackage,
+    condition::{
+        ConditionType::{ConfigApplied, PackagesInstalled},
+        find,
     },
+};
+use opamp_operator_core::{
     fleets::{
         FleetEntry,
         fleet::{Offering, RolloutAttempt},
@@ -30,6 +24,12 @@ use crate::{
         references::SourceReference,
         revision::{ContentOrigin, Revision},
     },
+};
+use serde_json::json;
+
+use super::{
+    bench::{Agent, Replica, Socket, advance, fleet, offered, text},
+    fleets::{FleetBuilder as _, with_file},
 };
 
 const TOKEN: &str = "canary-5c1e0b77";

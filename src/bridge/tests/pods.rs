@@ -2,17 +2,15 @@
 
 use jiff::{Timestamp, ToSpan as _};
 use opamp::messages::{AgentCapabilities as Capability, AgentToServer, ComponentHealth};
+use opamp_operator_api::{condition::ConditionType, pod::PodReference};
+use opamp_operator_core::fleets::FleetEntry;
 
 use super::{
     bench::{Agent, Replica, Socket, new_uid},
     credentials::{issued_to, principal},
     settings::{plain, settings, silent},
 };
-use crate::{
-    api::{condition::ConditionType, pod::PodReference},
-    authentication::principal::{Principal, Proof},
-    fleets::FleetEntry,
-};
+use crate::authentication::principal::{Principal, Proof};
 
 const ACCOUNT: &str = "serviceaccount:telemetry/collector";
 

@@ -6,9 +6,12 @@ use bytes::Bytes;
 use opamp::messages::RemoteConfigStatuses as State;
 use serde_json::json;
 
-use super::bench::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, offered, settled};
+use super::{
+    bench::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, offered, settled},
+    fleets::FleetBuilder as _,
+};
 
-fn edge() -> Vec<crate::fleets::FleetEntry> {
+fn edge() -> Vec<opamp_operator_core::fleets::FleetEntry> {
     vec![fleet("telemetry", "edge").giving("bad")]
 }
 

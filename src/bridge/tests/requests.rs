@@ -10,6 +10,11 @@ use opamp::messages::{
     AgentToServer, CertificateRequest, ConnectionSettingsRequest, ConnectionSettingsStatuses as State,
     OpAmpConnectionSettingsRequest, ServerToAgent,
 };
+use opamp_operator_api::{
+    ObjectKey,
+    enrollment::{Approval, CertificateIssuer},
+};
+use opamp_operator_core::{fleets::FleetEntry, revisions::connection_settings::RevisionCertificate};
 use rcgen::KeyPair;
 use serde_json::json;
 
@@ -17,10 +22,10 @@ use super::{
     bench::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, new_uid},
     certificate_authority::{Leader, csr, holder},
     credentials::principal,
+    fleets::FleetBuilder as _,
     settings::{SERVED, able, about, by_token, certificate_issued, edge, settings, shown},
 };
 use crate::{
-    api::enrollment::{Approval, CertificateIssuer},
     authentication::{
         principal::{Principal, Proof},
         tests::CapturedLog,
@@ -29,9 +34,6 @@ use crate::{
         certificate_secret::{AgentCertificate, CertificateHolder, CertificateSecretError},
         csr_submission::SubmitRequestError,
     },
-    fleets::FleetEntry,
-    kubernetes::ObjectKey,
-    revisions::connection_settings::RevisionCertificate,
 };
 
 fn issuing() -> FleetEntry {

@@ -3,11 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use opamp::messages::{ComponentHealth, RemoteConfigStatuses as State};
+use opamp_operator_core::{
+    fleets::{
+        FleetEntry,
+        fleet::{Offering, Revisions, RolloutAttempt},
+    },
+    rollout::order::Threshold,
+};
 
-use super::bench::{Agent, Replica, advance, fleet, offered, patches};
-use crate::fleets::{
-    FleetEntry, Threshold,
-    fleet::{Offering, Revisions, RolloutAttempt},
+use super::{
+    bench::{Agent, Replica, advance, fleet, offered, patches},
+    fleets::FleetBuilder as _,
 };
 
 const MOST: Threshold = Threshold::Below(u64::MAX);

@@ -6,18 +6,19 @@ use opamp::{
     messages::{AgentToServer, ConnectionSettingsStatus, ConnectionSettingsStatuses, RemoteConfigStatuses as State},
     offers::OfferKind,
 };
-
-use super::{
-    bench::{Agent, Replica, fleet, offered},
-    settings::{able, about, by_token, plain, settings},
-};
-use crate::{
-    api::enrollment::Approval,
+use opamp_operator_api::enrollment::Approval;
+use opamp_operator_core::{
     fleets::FleetEntry,
     revisions::{credentials::Credentials, secret_redactor::SecretRedactor},
 };
 
-fn edge(secret: &str) -> Vec<crate::fleets::FleetEntry> {
+use super::{
+    bench::{Agent, Replica, fleet, offered},
+    fleets::FleetBuilder as _,
+    settings::{able, about, by_token, plain, settings},
+};
+
+fn edge(secret: &str) -> Vec<opamp_operator_core::fleets::FleetEntry> {
     vec![fleet("telemetry", "edge").giving_secret(secret)]
 }
 

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use opamp::messages::{AgentToServer, AgentToServerFlags, server_error_response::Details};
+use opamp_operator_api::enrollment::EnrollmentMethod;
+use opamp_operator_core::fleets::FleetEntry;
 use opamp_server::{Agents as _, now};
 use prost::Message as _;
 
 use super::{
     bench::{Agent, Replica, advance, asks_for_all, fleet, new_uid},
     credentials::{self, principal, token, unavailable},
+    fleets::FleetBuilder as _,
 };
-use crate::{
-    agent_status::tests::api_server::Fault, api::enrollment::EnrollmentMethod, authentication::principal::Principal,
-    fleets::FleetEntry,
-};
+use crate::{agents::writer::tests::api_server::Fault, authentication::principal::Principal};
 
-fn edge() -> Vec<crate::fleets::FleetEntry> {
+fn edge() -> Vec<opamp_operator_core::fleets::FleetEntry> {
     vec![fleet("telemetry", "edge").giving("first")]
 }
 

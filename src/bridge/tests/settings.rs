@@ -8,21 +8,12 @@ use opamp::messages::{
     AgentCapabilities as Capability, AgentToServer, ConnectionSettingsStatus as Report,
     ConnectionSettingsStatuses as State, OpAmpConnectionSettings, RemoteConfigStatuses, ServerToAgent,
 };
-use rcgen::KeyPair;
-use serde_json::json;
-
-use super::{
-    bench::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, offered},
-    certificate_authority::{Leader, csr, holder},
-    credentials::principal,
+use opamp_operator_api::{
+    agent::{AgentConnectionSettings, AgentStatus},
+    condition::{ConditionType, find},
+    enrollment::{CertificateIssuer, EnrollmentMethod, IssuerReference},
 };
-use crate::{
-    api::{
-        agent::{AgentConnectionSettings, AgentStatus},
-        condition::{ConditionType, find},
-        enrollment::{CertificateIssuer, EnrollmentMethod, IssuerReference},
-    },
-    certificates::csr::CertificateRequest,
+use opamp_operator_core::{
     fleets::FleetEntry,
     revisions::{
         connection_settings::{
@@ -32,6 +23,16 @@ use crate::{
         credentials::{Credential, CredentialKind, Credentials},
     },
 };
+use rcgen::KeyPair;
+use serde_json::json;
+
+use super::{
+    bench::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, offered},
+    certificate_authority::{Leader, csr, holder},
+    credentials::principal,
+    fleets::FleetBuilder as _,
+};
+use crate::certificates::csr::CertificateRequest;
 
 /// The bit `AcceptsConnectionSettingsRequest`.
 pub(super) const SERVED: u64 = 0x40;
@@ -120,10 +121,6 @@ pub(super) fn certificate_issued(status: &AgentStatus) -> Option<(String, String
         .map(|condition| (format!("{}, {}", condition.status, condition.reason), condition.message.clone()))
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
-    crate::agent_status::encoding::hex(bytes)
-}
-
 #[tokio::test(start_paused = true)]
 async fn first_reply_contains_all_settings_and_the_status_shows_the_result() {
     // CON-01, CON-06, CON-07, CON-18, HB-02
@@ -143,7 +140,7 @@ async fn first_reply_contains_all_settings_and_the_status_shows_the_result() {
         replica.settled().await;
         let shown = shown(&replica, &agent);
         assert_eq!((shown.status.as_deref(), shown.withheld.as_str()), (Some(word), ""));
-        assert_eq!((shown.offered, shown.last_reported), (Some(hex(&hash)), Some(hex(&hash))));
+        assert_eq!((shown.offered, shown.last_reported), (Some(hex::encode(&hash)), Some(hex::encode(&hash))));
     }
     assert_eq!(certificate_issued(&replica.status(agent.uid)), None, "none is asked for");
 }
@@ -221,7 +218,7 @@ async fn rotated_credential_is_offered_at_once_without_other_changes() {
     socket.send_one(&about(&mut agent, &second, State::Applied, ""));
     replica.settled().await;
     let after = replica.status(agent.uid);
-    assert_eq!(after.connection_settings.and_then(|settings| settings.last_reported), Some(hex(&second)));
+    assert_eq!(after.connection_settings.and_then(|settings| settings.last_reported), Some(hex::encode(&second)));
     assert_eq!((after.revision, after.remote_config), (before.revision, before.remote_config));
     assert_eq!(socket.due(), [], "once");
     let answers: String = replica.server.list().iter().map(ToString::to_string).collect();
@@ -239,7 +236,7 @@ async fn failed_settings_are_offered_again_only_on_a_users_request() {
     replica.settled().await;
     let failed = shown(&replica, &agent);
     assert_eq!((failed.status.as_deref(), failed.error.as_str()), (Some("Failed"), "401: [redacted] is not welcome"));
-    assert_eq!(failed.failed.as_ref().map(|failed| failed.hash.as_str()), Some(hex(&hash).as_str()));
+    assert_eq!(failed.failed.as_ref().map(|failed| failed.hash.as_str()), Some(hex::encode(&hash).as_str()));
     for _ in 0..10 {
         advance(Duration::from_secs(60)).await;
         assert_eq!(settings(&socket.send_one(&about(&mut agent, &hash, State::Failed, error_text))), None);
@@ -300,7 +297,7 @@ async fn agent_without_a_fleet_is_offered_no_new_settings() {
     assert_eq!(socket.due(), []);
     advance(Duration::from_secs(400)).await;
     replica.settled().await;
-    assert_eq!(shown(&replica, &agent).offered, Some(hex(&hash)), "it still has them");
+    assert_eq!(shown(&replica, &agent).offered, Some(hex::encode(&hash)), "it still has them");
 }
 
 #[tokio::test(start_paused = true)]

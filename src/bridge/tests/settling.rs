@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use opamp::messages::{AgentToServer, RemoteConfigStatuses as State};
+use opamp_operator_api::condition::ConditionType;
+use opamp_operator_core::fleets::fleet::Offering;
 
-use super::bench::{Agent, OWN, Replica, WRITE_DELAY, advance, fleet, namespace_of, patches, text};
-use crate::{api::condition::ConditionType, fleets::fleet::Offering};
+use super::{
+    bench::{Agent, OWN, Replica, WRITE_DELAY, advance, fleet, namespace_of, patches, text},
+    fleets::FleetBuilder as _,
+};
 
 /// Returns the first report of an agent that sends its description later.
 fn without_description(agent: &mut Agent) -> AgentToServer {
@@ -72,9 +76,9 @@ async fn deleted_and_recreated_fleet_causes_two_writes_per_agent_and_no_offer() 
         assert_eq!(socket.send_one(&agent.about(hash, State::Applied, "")).remote_config, None, "acknowledged only");
     }
     // The new fleet has another uid. It first has no revision, then one that is not loaded, and then the same content.
-    let successor = || crate::fleets::FleetEntry { uid: "another".into(), ..edge() };
+    let successor = || opamp_operator_core::fleets::FleetEntry { uid: "another".into(), ..edge() };
     for offering in [Offering::NoRevision, Offering::NotLoaded, successor().offering] {
-        replica.publish(vec![crate::fleets::FleetEntry { offering, ..successor() }]);
+        replica.publish(vec![opamp_operator_core::fleets::FleetEntry { offering, ..successor() }]);
         assert_eq!(socket.due(), []);
         advance(Duration::from_secs(2)).await;
     }
@@ -94,7 +98,8 @@ async fn new_fleet_match_is_shown_within_ten_seconds() {
     agent.join(&socket);
     replica.settled().await;
     assert_eq!(replica.condition(agent.uid, ConditionType::Matched), "False, NoFleetSelects");
-    let unread = crate::fleets::FleetEntry { offering: Offering::NotLoaded, ..fleet("telemetry", "edge") };
+    let unread =
+        opamp_operator_core::fleets::FleetEntry { offering: Offering::NotLoaded, ..fleet("telemetry", "edge") };
     replica.publish(vec![unread]);
     for _ in 0..9 {
         advance(WRITE_DELAY).await;

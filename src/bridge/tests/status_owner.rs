@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use opamp::messages::RemoteConfigStatuses as State;
+use opamp_operator_api::condition::ConditionType;
 
-use super::bench::{Agent, Replica, advance, fleet, new_uid, offered, patches, settled};
-use crate::api::condition::ConditionType;
+use super::{
+    bench::{Agent, Replica, advance, fleet, new_uid, offered, patches, settled},
+    fleets::FleetBuilder as _,
+};
 
-fn edge() -> Vec<crate::fleets::FleetEntry> {
+fn edge() -> Vec<opamp_operator_core::fleets::FleetEntry> {
     vec![fleet("telemetry", "edge").giving("first")]
 }
 

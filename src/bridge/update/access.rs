@@ -7,16 +7,16 @@ use std::{
 };
 
 use opamp::session::{Channel, Session};
+use opamp_operator_api::{enrollment::Approval, identity::Identity};
+use opamp_operator_core::{
+    agent_summary::{Acceptance, AgentSummary},
+    fleets::FleetEntry,
+};
 use opamp_server::CloseReason;
 
 use super::AgentUpdate;
 use crate::{
-    agent_status::{
-        agent_summary::{Acceptance, AgentSummary},
-        encoding::hex,
-        queue::Urgency,
-    },
-    api::{enrollment::Approval, identity::Identity},
+    agents::writer::queue::Urgency,
     authentication::{
         audit::{AccessDecision, AccessOutcome},
         principal::{Principal, Proof},
@@ -35,7 +35,6 @@ use crate::{
         pending_approvals::ApprovalWait,
         status_owner::is_written_by,
     },
-    fleets::FleetEntry,
 };
 
 impl AgentUpdate<'_> {
@@ -169,7 +168,7 @@ impl AgentUpdate<'_> {
         let (Some(used), Some(local)) = (&object.certificate, self.state.session.presence()) else { return false };
         let own = self.state.principal().and_then(|principal| self.own_serial(principal));
         !is_written_by(object, &self.inputs.settings.owner)
-            && own.is_none_or(|own| *hex(own) != *used.serial)
+            && own.is_none_or(|own| *hex::encode(own) != *used.serial)
             && used.in_use_since.is_some_and(|since| since.as_second() >= local.since.as_second())
     }
 

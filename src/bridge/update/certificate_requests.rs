@@ -1,11 +1,11 @@
 //! Decides about the certificate requests of an agent. The session only delivers the answer.
 
 use opamp::{offers::CertificateRequests, session::CertificateAnswer};
+use opamp_operator_api::enrollment::CertificateIssuer;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::AgentUpdate;
 use crate::{
-    api::enrollment::CertificateIssuer,
     bridge::{actions::AgentAction, agent_state::OpenRequest, submission_queue::CertificateSubmission},
     certificates::{
         certificate_secret::CertificateHolder, csr::CertificateRequest, issuance_policy::Validity, key::KeyId,

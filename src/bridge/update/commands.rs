@@ -1,12 +1,11 @@
 //! Acts on `spec.reoffer` and `spec.restart`.
 
 use opamp::session::OneTimeMessage;
+use opamp_operator_api::command::GrantedCommand;
+use opamp_operator_core::agent_summary::RequestsSummary;
 
 use super::AgentUpdate;
-use crate::{
-    agent_status::{agent_summary::RequestsSummary, queue::Urgency},
-    api::command::GrantedCommand,
-};
+use crate::agents::writer::queue::Urgency;
 
 impl AgentUpdate<'_> {
     /// Sends what this process has granted since the previous state of the object. The status shows a grant first, so

@@ -13,10 +13,11 @@ use opamp::{
     session::{Channel, ConnectionId, Session},
     violation::Violation,
 };
+use opamp_operator_core::fleets::FleetEntry;
 
 use super::{AgentUpdate, certificate_requests::ParsedRequest};
 use crate::{
-    agent_status::{queue::Urgency, retention::valid_object},
+    agents::{retention::valid_object, writer::queue::Urgency},
     bridge::{
         actions::{AgentAction, ReportedText},
         agent_state::{OfferSuspension, SuspensionCause},
@@ -26,7 +27,6 @@ use crate::{
         pending_approvals::ApprovalWait,
         redaction::KnownSecrets,
     },
-    fleets::FleetEntry,
 };
 
 /// Maximum time that an agent's heartbeats take the fast path.

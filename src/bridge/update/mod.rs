@@ -26,6 +26,8 @@ use opamp::{
     time::Now,
     violation::Violation,
 };
+use opamp_operator_api::agent::AgentTransport;
+use opamp_operator_core::fleets::offers::remote_config::AgentFiles;
 use opamp_server::CloseReason;
 
 use super::{
@@ -37,7 +39,7 @@ use super::{
     pending_approvals::ApprovalWait,
     status_owner::StatusOwner,
 };
-use crate::{agent_status::queue::Urgency, api::agent::AgentTransport, fleets::offers::remote_config::AgentFiles};
+use crate::agents::writer::queue::Urgency;
 
 /// How long another replica may need to report that its agent has answered a ping, or has polled again.
 const PONG_REPORT_TIMEOUT: Duration = Duration::from_secs(5);

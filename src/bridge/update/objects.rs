@@ -6,10 +6,11 @@ use opamp::{
     offers::Offer,
     session::{Channel, OneTimeMessage, RestoredState, Session},
 };
+use opamp_operator_core::agent_summary::AgentSummary;
 
 use super::AgentUpdate;
 use crate::{
-    agent_status::{agent_summary::AgentSummary, queue::Urgency, retention::valid_object},
+    agents::{retention::valid_object, writer::queue::Urgency},
     bridge::{
         actions::AgentAction,
         authorize::AuthorizationError,

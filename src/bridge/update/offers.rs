@@ -6,10 +6,14 @@ use opamp::{
     offers::{Offer, OfferKind, connection_settings::Recipient},
     session::Channel,
 };
+use opamp_operator_core::{
+    agent_summary::Acceptance,
+    fleets::{AssignmentInput, offers::remote_config::AgentFiles},
+};
 
 use super::AgentUpdate;
 use crate::{
-    agent_status::{agent_summary::Acceptance, agent_view::PrerequisitesView, queue::Urgency},
+    agents::{status::view::PrerequisitesView, writer::queue::Urgency},
     bridge::{
         actions::AgentAction,
         assignment::{DesiredConnectionSettings, FilesInput},
@@ -17,7 +21,6 @@ use crate::{
         connection_settings::AgentSettings,
         pending_approvals::{ApprovalSlot, ApprovalWait},
     },
-    fleets::{AssignmentInput, offers::remote_config::AgentFiles},
 };
 
 impl AgentUpdate<'_> {

@@ -13,6 +13,10 @@ use jiff::Timestamp;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::ResourceExt as _;
 use opamp::InstanceUid;
+use opamp_operator_api::{
+    FLEET_LABEL, ObjectKey,
+    enrollment::{CertificateSettings, IssuerReference},
+};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -26,13 +30,6 @@ use super::{
     metadata,
     pem::{read_certificates, write_certificates},
     serial::Serial,
-};
-use crate::{
-    api::{
-        FLEET_LABEL,
-        enrollment::{CertificateSettings, IssuerReference},
-    },
-    kubernetes::ObjectKey,
 };
 
 /// The type of the Secrets of agent certificates.

@@ -2,22 +2,19 @@
 
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::ResourceExt as _;
+use opamp_operator_api::FLEET_LABEL;
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::Value;
 
 use super::{at, authority, name, uid};
-use crate::{
-    api::FLEET_LABEL,
-    certificates::{
-        ca::{CertificateAuthority, Issued},
-        certificate_secret::{
-            AGENT_LABEL, AgentCertificate, CertificateHolder, CertificateSecretError, KeyOrigin, REFUSED_ANNOTATION,
-            SERIAL_ANNOTATION, Signer,
-        },
-        csr::CertificateRequest,
-        key::PublicKey,
-        key::{KeyId, PrivateKey},
+use crate::certificates::{
+    ca::{CertificateAuthority, Issued},
+    certificate_secret::{
+        AGENT_LABEL, AgentCertificate, CertificateHolder, CertificateSecretError, KeyOrigin, REFUSED_ANNOTATION,
+        SERIAL_ANNOTATION, Signer,
     },
+    csr::CertificateRequest,
+    key::{KeyId, PrivateKey, PublicKey},
 };
 
 pub(crate) fn holder(number: u8) -> CertificateHolder {

@@ -15,8 +15,7 @@ use rustls_pki_types::CertificateDer;
 use super::{
     agent_name::AgentName,
     ca::{AuthorityError, CertificateAuthority, Issued, common_name},
-    key::PrivateKey,
-    key::PublicKey,
+    key::{PrivateKey, PublicKey},
     pem::write_certificates,
 };
 

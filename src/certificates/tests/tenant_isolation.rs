@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::{ByteString, api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::Time};
 use kube::{ResourceExt as _, runtime::watcher::Event};
+use opamp_operator_api::FLEET_LABEL;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
 use rustls_pki_types::CertificateDer;
 
@@ -12,7 +13,6 @@ use super::{
     certificate_secret::{holder, patched, request},
 };
 use crate::{
-    api::FLEET_LABEL,
     certificates::{
         ca::CertificateAuthority,
         certificate_cache::CertificateCache,

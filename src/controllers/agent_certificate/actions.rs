@@ -3,10 +3,10 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use opamp::InstanceUid;
+use opamp_operator_api::enrollment::{CertificateSettings, IssuerReference};
 use serde_json::Value;
 
 use crate::{
-    api::enrollment::{CertificateSettings, IssuerReference},
     certificates::{
         ca::AuthorityError,
         certificate_secret::{AgentCertificate, CertificateHolder, Signer},

@@ -15,12 +15,12 @@ use kube::{
     Api, ResourceExt as _,
     api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind},
 };
+use opamp_operator_api::{ObjectKey, enrollment::IssuerReference};
 use serde_json::{Value, json};
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
 use super::observe::certificate_settings;
 use crate::{
-    api::enrollment::IssuerReference,
     certificates::{
         agent_name::AgentName,
         ca::Issued,
@@ -33,7 +33,7 @@ use crate::{
         x509::{CertificateFields, CertificateRole, saturating_add},
     },
     controllers::certificate_context::{CertificateContext, SigningCa},
-    kubernetes::{ApiRequests, ObjectKey, RequestError},
+    kubernetes::{ApiRequests, RequestError},
 };
 
 /// The message for users if cert-manager is not installed.

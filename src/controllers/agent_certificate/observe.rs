@@ -2,17 +2,22 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use futures::{StreamExt as _, stream, stream::BoxStream};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 use jiff::Timestamp;
 use opamp::InstanceUid;
+use opamp_operator_api::{agent::Access, enrollment::CertificateSettings};
+use opamp_operator_core::{
+    agent_summary::AgentSummary,
+    fleets::{FleetEntry, FleetSnapshot, fleet::Offering},
+};
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 
 use crate::{
-    agent_status::{agent_summary::AgentSummary, deleted_revoked_agents::DeletedRevokedAgents},
-    api::{agent::Access, enrollment::CertificateSettings},
-    certificates::certificate_secret::AgentCertificate,
+    agents::cache::deleted_revoked_agents::DeletedRevokedAgents, certificates::certificate_secret::AgentCertificate,
     controllers::certificate_context::CertificateContext,
-    fleets::{FleetEntry, FleetSnapshot, fleet::Offering},
 };
 
 /// An agent in one namespace. Objects with the same UID in other namespaces may belong to other tenants.

@@ -3,18 +3,20 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use jiff::Timestamp;
+use opamp_operator_api::{agent::Access, enrollment::CertificateSettings};
+use opamp_operator_core::{
+    agent_summary::{Acceptance, AgentSummary},
+    fleets::{FleetEntry, FleetSnapshot},
+};
 
 use super::observe::{NamespacedAgent, ObservedCertificates, certificate_settings, is_loaded};
 use crate::{
-    agent_status::agent_summary::{Acceptance, AgentSummary},
-    api::{agent::Access, enrollment::CertificateSettings},
     certificates::{
         certificate_secret::{AgentCertificate, CertificateHolder, KeyOrigin, StoredCertificate, best_certificate},
         issuance_policy::Validity,
         x509::{saturating_add, saturating_sub},
     },
     controllers::certificate_context::SigningCa,
-    fleets::{FleetEntry, FleetSnapshot},
 };
 
 /// How long an agent may take to send a CSR before the operator generates a key for it.

@@ -12,6 +12,11 @@ use kube::{
     Api, ResourceExt as _,
     api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
+use opamp_operator_api::{
+    ObjectKey,
+    agent::{Agent, REVOCATION_FINALIZER},
+    enrollment::CertificateSettings,
+};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
@@ -24,10 +29,6 @@ use super::{
     revocation::{RevocationPlanner, plan_without_ca},
 };
 use crate::{
-    api::{
-        agent::{Agent, REVOCATION_FINALIZER},
-        enrollment::CertificateSettings,
-    },
     certificates::{
         audit::{self, CertificateDecision},
         certificate_secret::{AgentCertificate, Signer},
@@ -41,7 +42,7 @@ use crate::{
         certificate_context::{CertificateContext, SigningCa},
         keyed_controller,
     },
-    kubernetes::{ApiRequests, ObjectKey, RateLimits, RequestError},
+    kubernetes::{ApiRequests, RateLimits, RequestError},
     log_limiter::LogLimiter,
 };
 

@@ -9,19 +9,16 @@ use std::{
 
 use jiff::Timestamp;
 use opamp::InstanceUid;
+use opamp_operator_api::{ObjectKey, agent::Access, condition::ConditionStatus};
+use opamp_operator_core::{
+    agent_summary::{Acceptance, AgentSummary},
+    fleets::{FleetEntry, FleetSnapshot, fleet::Offering},
+};
 
 use crate::{
-    agent_status::{
-        agent_summary::{Acceptance, AgentSummary},
-        retention::{RetentionPeriod, is_expired, surplus_objects},
-    },
-    api::{agent::Access, condition::ConditionStatus},
+    agents::retention::{RetentionPeriod, is_expired, surplus_objects},
     effective_configs::{secret::EffectiveConfigSecret, unused::UnusedEffectiveConfigs},
-    fleets::{FleetEntry, FleetSnapshot, fleet::Offering},
-    kubernetes::{
-        ObjectKey,
-        leases::{HolderIdentity, ReplicaLiveness},
-    },
+    kubernetes::leases::{HolderIdentity, ReplicaLiveness},
 };
 
 /// How long an agent may have two objects. A replica that moves an agent creates the new object, claims it, and deletes
@@ -242,14 +239,12 @@ fn owner(agent: &Arc<AgentSummary>) -> Option<HolderIdentity> {
 mod tests {
     use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
     use kube::runtime::watcher::Event;
+    use opamp_operator_api::agent_fleet::AgentFleet;
+    use opamp_operator_core::{fixtures::fleet, fleets::Policy};
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{
-        agent_status::agent_cache::AgentCache,
-        api::agent_fleet::AgentFleet,
-        fleets::{Policy, test_fleet},
-    };
+    use crate::agents::cache::AgentCache;
 
     const SINCE: &str = "2026-11-29T12:00:00Z";
     /// One hour after the agents in these tests connected or disconnected.
@@ -276,9 +271,9 @@ mod tests {
     }
 
     fn snapshot(fleets: &[(&str, &str, i32)], generation: u64) -> FleetSnapshot {
-        let fleets = fleets.iter().map(|(namespace, name, priority)| {
-            Arc::new(FleetEntry { priority: *priority, ..test_fleet(namespace, name) })
-        });
+        let fleets = fleets
+            .iter()
+            .map(|(namespace, name, priority)| Arc::new(FleetEntry { priority: *priority, ..fleet(namespace, name) }));
         FleetSnapshot::new(fleets.collect(), Policy::default(), generation)
     }
 

@@ -16,6 +16,8 @@ use kube::{
     api::{Patch, PatchParams},
     runtime::reflector::ObjectRef,
 };
+use opamp_operator_api::{FIELD_MANAGER, FLEET_LABEL, ObjectKey, agent::Agent, agent_fleet::Retention};
+use opamp_operator_core::{agent_summary::AgentSummary, merge_patch::serialized_difference};
 use opamp_server::now;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -26,18 +28,13 @@ use super::{
     plan::{CleanupPlanner, CleanupTask, DueCleanup},
 };
 use crate::{
-    agent_status::{
-        agent_summary::AgentSummary,
-        merge_patch::serialized_difference,
-        retention::{RetentionPeriod, shortened_near_limit},
-    },
-    api::{FIELD_MANAGER, FLEET_LABEL, agent::Agent, agent_fleet::Retention},
+    agents::retention::{RetentionPeriod, shortened_near_limit},
     controllers::{
         apply::{delete, patch_status},
         context::{Context, LeaderContext},
     },
     kubernetes::{
-        ObjectKey, RequestError,
+        RequestError,
         leases::{HolderIdentity, ReplicaLiveness, heartbeat::watch_replicas},
     },
 };

@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    api::{agent_fleet::AgentFleet, enrollment::EnrollmentMethod},
-    controllers::certificate_context::IssuerFaults,
-    kubernetes::ObjectKey,
-};
+use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet, enrollment::EnrollmentMethod};
+
+use crate::controllers::certificate_context::IssuerFaults;
 
 /// Returns why the fleet's members cannot get certificates. A problem with the operator's CA affects all fleets,
 /// whichever issuer signs.

@@ -12,29 +12,19 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, ResourceExt as _, api::PostParams, runtime::controller::Action};
 use opamp::memory::{MemoryAccount, OverBudget};
-use opamp_server::work::{off_runtime, without_stalling};
-use tokio::{task::spawn_blocking, time::sleep};
-use tokio_stream::wrappers::WatchStream;
-
-use super::{
-    commit::next_commit,
-    concerned_agents::{ConcernedAgent, RevisionComparison},
-    credentials::{self, CredentialsPlan, CredentialsSecretChange, ObservedCredentials, StoredCredentials},
-    enrollment_faults::{client_ca_fault, issuer_fault},
-    fleet_counters::group_by_fleet,
-    plan::{AgentFleetPlan, ObservedFleetState, plan},
+use opamp_operator_api::{
+    FIELD_MANAGER, ObjectKey, agent_fleet::AgentFleet, reasons::FleetReason, rollout::RolloutPhase,
 };
-use crate::{
-    agent_status::agent_summary::AgentSummary,
-    api::{FIELD_MANAGER, agent_fleet::AgentFleet, reasons::FleetReason, rollout::RolloutPhase},
-    controllers::{
-        apply::{delete, update_status},
-        context::{Context, LeaderContext},
-        inputs::InputSnapshot,
-        runtime::{RESYNC_INTERVAL, ReconcileError, ReconcileResult, share_key},
+use opamp_operator_core::{
+    agent_summary::AgentSummary,
+    fleets::{
+        LoadedRevision,
+        commit::next_commit,
+        counters::group_by_fleet,
+        credentials::{self, CredentialsPlan, CredentialsSecretChange, ObservedCredentials, StoredCredentials},
+        fleet::RevisionReferences,
+        plan::{AgentFleetPlan, ObservedFleetState, plan},
     },
-    fleets::{LoadedRevision, fleet::RevisionReferences},
-    kubernetes::{ObjectKey, RequestError},
     revisions::{
         compile::{CompilationResult, FleetFault, compile},
         connection_settings::RevisionConnectionSettings,
@@ -43,6 +33,21 @@ use crate::{
         revision::{Revision, RevisionHash},
         revision_secret::{MAX_STORED, canonical_form, revision_secret_name},
     },
+    rollout::affected_agents::{AffectedAgent, RevisionComparison},
+};
+use opamp_server::work::{off_runtime, without_stalling};
+use tokio::{task::spawn_blocking, time::sleep};
+use tokio_stream::wrappers::WatchStream;
+
+use super::enrollment_faults::{client_ca_fault, issuer_fault};
+use crate::{
+    controllers::{
+        apply::{delete, update_status},
+        context::{Context, LeaderContext},
+        inputs::InputSnapshot,
+        runtime::{RESYNC_INTERVAL, ReconcileError, ReconcileResult, share_key},
+    },
+    kubernetes::RequestError,
 };
 
 /// Minimum time between two passes over all Agents.
@@ -100,14 +105,14 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let (key, replica, now) = (&inputs.object, &context.replica, Timestamp::now());
     let members = context.members.load_full();
     let members = members.get(key).map_or(&[][..], Vec::as_slice);
-    let concerned = concerned_agents(&fleet, &offer, members, &context).await?;
+    let affected = affected_agents(&fleet, &offer, members, &context).await?;
     let observed = ObservedFleetState {
         inputs: &revision,
         commit: commit.as_deref(),
         credentials: &credentials,
         stored: &stored_revisions(&fleet, &revision, &offer, &context),
         members,
-        concerned: concerned.as_deref(),
+        affected: affected.as_deref(),
         leading_since: context.leading_since,
         reached_object_limit: Some(replica.max_agents).filter(|limit| replica.agents.total() >= *limit),
         enrollment: &enrollment_faults(&fleet, &revision, &offer, &context),
@@ -148,22 +153,22 @@ fn finish(fleet: &AgentFleet, result: Result<(), ReconcileError>, context: &Lead
 
 /// Returns the members whose offer differs between the revisions in the status, if this replica has loaded both.
 /// Postpones the reconcile after [`COMPARISON_SLICE`], so that other fleets get a turn.
-async fn concerned_agents(
+async fn affected_agents(
     fleet: &AgentFleet,
     offer: &ObservedOffer,
     members: &[Arc<AgentSummary>],
     context: &LeaderContext,
-) -> Result<Option<Vec<ConcernedAgent>>, ReconcileError> {
+) -> Result<Option<Vec<AffectedAgent>>, ReconcileError> {
     let Some(mut comparison) = comparison(fleet, offer, context) else { return Ok(None) };
     let (members, uid) = (members.to_vec(), fleet.uid().unwrap_or_default());
     let compare = move || {
         let deadline = Instant::now() + COMPARISON_SLICE;
         let is_complete = comparison.compare(&members, || Instant::now() < deadline);
-        (is_complete.then(|| comparison.concerned(&members, &uid)), comparison)
+        (is_complete.then(|| comparison.affected(&members, &uid)), comparison)
     };
-    let (concerned, comparison) = spawn_blocking(compare).await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)));
+    let (affected, comparison) = spawn_blocking(compare).await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)));
     context.comparisons.lock().insert(ObjectKey::of(fleet), comparison);
-    concerned.map(Some).ok_or(ReconcileError::Postponed(Duration::ZERO))
+    affected.map(Some).ok_or(ReconcileError::Postponed(Duration::ZERO))
 }
 
 /// Takes the comparison of the revisions in the status, with the results of previous reconciles.

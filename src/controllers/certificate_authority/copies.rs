@@ -7,11 +7,11 @@ use std::{collections::BTreeSet, mem, time::Duration};
 use futures::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Resource as _, ResourceExt as _};
+use opamp_operator_api::secrets::CA_NAME;
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 
 use crate::{
-    api::secrets::CA_NAME,
     certificates::{CA_KEY, config_maps::config_map, pem::write_certificates, post_parameters},
     controllers::{
         context::{Context, LeaderContext},

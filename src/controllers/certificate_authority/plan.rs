@@ -10,22 +10,20 @@ use std::{collections::BTreeMap, time::Duration};
 use jiff::Timestamp;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::ResourceExt as _;
+use opamp_operator_api::secrets::CA_NAME;
 
-use crate::{
-    api::secrets::CA_NAME,
-    certificates::{
-        CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
-        agent_name::is_name_segment,
-        ca::{AuthorityError, CertificateAuthority},
-        config_maps::{
-            CLUSTER_ANNOTATION, ISSUERS_ANNOTATION, PublishedRevocations, TrustedAuthorities, read_keys, write_keys,
-        },
-        key::PrivateKey,
-        pem::{MAX_CERTIFICATES, PemError, read_certificates, write_certificates},
-        revocation_list::{Revocation, Revocations},
-        secret_value, tls_secret,
-        x509::{CertificateFields, saturating_add},
+use crate::certificates::{
+    CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
+    agent_name::is_name_segment,
+    ca::{AuthorityError, CertificateAuthority},
+    config_maps::{
+        CLUSTER_ANNOTATION, ISSUERS_ANNOTATION, PublishedRevocations, TrustedAuthorities, read_keys, write_keys,
     },
+    key::PrivateKey,
+    pem::{MAX_CERTIFICATES, PemError, read_certificates, write_certificates},
+    revocation_list::{Revocation, Revocations},
+    secret_value, tls_secret,
+    x509::{CertificateFields, saturating_add},
 };
 
 /// Annotation by which an admin requests a new CA. Each new value requests one. The previous CA stays trusted.

@@ -11,6 +11,10 @@ use k8s_openapi::{
     api::core::v1::{ConfigMap, Secret},
 };
 use kube::{Api, Resource, ResourceExt as _};
+use opamp_operator_api::{
+    ObjectKey,
+    secrets::{CA_NAME, SERVER_SECRET_NAME},
+};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio_stream::wrappers::WatchStream;
 
@@ -19,7 +23,6 @@ use super::{
     server_certificate,
 };
 use crate::{
-    api::secrets::{CA_NAME, SERVER_SECRET_NAME},
     certificates::{
         ca::{AuthorityError, CertificateAuthority},
         client_ca_owners::{ClientCaOwners, OWNERS_NAME},
@@ -31,7 +34,7 @@ use crate::{
         certificate_context::{CertificateContext, SigningCa},
         keyed_controller,
     },
-    kubernetes::{ApiRequests, Kept, ObjectKey, RateLimits, RequestError},
+    kubernetes::{ApiRequests, Kept, RateLimits, RequestError},
 };
 
 /// The limit of writes. Revocations that arrive faster share one write of the list.

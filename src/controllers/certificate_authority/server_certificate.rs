@@ -3,18 +3,16 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
+use opamp_operator_api::secrets::SERVER_SECRET_NAME;
 
-use crate::{
-    api::secrets::SERVER_SECRET_NAME,
-    certificates::{
-        CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
-        ca::{AuthorityError, BACKDATED, CertificateAuthority, SERVER_LIFETIME},
-        config_maps::TrustedAuthorities,
-        key::{KeyId, PrivateKey},
-        pem::read_certificates,
-        secret_value, tls_secret,
-        x509::{CertificateFields, saturating_add, saturating_duration},
-    },
+use crate::certificates::{
+    CA_KEY, CERTIFICATE_KEY, PRIVATE_KEY,
+    ca::{AuthorityError, BACKDATED, CertificateAuthority, SERVER_LIFETIME},
+    config_maps::TrustedAuthorities,
+    key::{KeyId, PrivateKey},
+    pem::read_certificates,
+    secret_value, tls_secret,
+    x509::{CertificateFields, saturating_add, saturating_duration},
 };
 
 /// Annotation with the names in the certificate, separated by commas.

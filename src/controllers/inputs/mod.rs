@@ -13,20 +13,18 @@ use std::{
 };
 
 use kube::{ResourceExt as _, runtime::reflector::Store};
+use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet, secrets::check_secret};
+use opamp_operator_core::revisions::{
+    compile::FleetInput,
+    credentials::Credential,
+    references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference},
+};
 
 use self::{
     sources::{FetchResult, Source, Sources},
     watches::{InputKey, object_ref},
 };
-use crate::{
-    api::{agent_fleet::AgentFleet, secrets::check_secret},
-    kubernetes::{ObjectKey, RequestError, Watchable},
-    revisions::{
-        compile::FleetInput,
-        credentials::Credential,
-        references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference},
-    },
-};
+use crate::kubernetes::{RequestError, Watchable};
 
 /// The version of each input: the UID and generation of a custom resource, or the `resourceVersion` of a source. It is
 /// `None` for a source that does not exist.

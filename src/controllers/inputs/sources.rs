@@ -18,15 +18,16 @@ use opamp::{
     memory::{MemoryBudget, OverBudget, Reservation},
     shares::ShareKey,
 };
+use opamp_operator_api::ObjectKey;
+use opamp_operator_core::{
+    fleets::Policy,
+    revisions::references::{NOT_SERVED, SourceKind, UnresolvedReference},
+};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::watches::InputWatches;
-use crate::{
-    fleets::Policy,
-    kubernetes::{ApiRequests, Kept, ObjectCache, ObjectKey, RequestError, Watchable},
-    revisions::references::{NOT_SERVED, SourceKind, UnresolvedReference},
-};
+use crate::kubernetes::{ApiRequests, Kept, ObjectCache, RequestError, Watchable};
 
 /// One version of a ConfigMap or Secret.
 pub struct Source {

@@ -12,11 +12,10 @@ use kube::{
     },
 };
 use opamp::memory::MemoryBudget;
+use opamp_operator_api::ObjectKey;
 use tokio::{sync::broadcast, task::JoinSet};
 
-use crate::kubernetes::{
-    Kept, ObjectCache, ObjectChange, ObjectKey, Scope, WatchClient, WatchNamespace, Watchable, watch_config,
-};
+use crate::kubernetes::{Kept, ObjectCache, ObjectChange, Scope, WatchClient, WatchNamespace, Watchable, watch_config};
 
 /// The number of changes that a controller may fall behind. Beyond that, it reconciles all its objects.
 const CHANGE_CAPACITY: usize = 4_096;

@@ -13,6 +13,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::Method;
 use kube::Client;
+use opamp_operator_core::{fleets::Policy, revisions::revision::SecretContent};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -21,11 +22,10 @@ use tokio_util::sync::CancellationToken;
 use self::api_server::{ResourceServer, client};
 use super::{Context, certificate_context::CertificateContext, reconcile_resources};
 use crate::{
-    agent_status::agent_cache::AgentCache,
+    agents::cache::AgentCache,
     effective_configs::Store,
-    fleets::{FleetCache, FleetWatcher, Policy, fleet_watch::FleetMetrics},
+    fleet_cache::{FleetCache, FleetMetrics, FleetWatcher},
     kubernetes::{ApiRequests, RateLimits, Scope, events::Publisher},
-    revisions::revision::SecretContent,
 };
 
 const UID: &str = "0c1d2e3f-0000-0000-0000-000000000000";

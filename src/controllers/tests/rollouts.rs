@@ -1,14 +1,10 @@
 //! Tests the parts of rollouts that need an API server.
 
+use opamp_operator_api::agent_fleet::AgentFleet;
+use opamp_operator_core::fixtures::{member, with};
+
 use super::*;
-use crate::{
-    api::agent_fleet::AgentFleet,
-    controllers::{
-        agent_fleet::fleet_counters::tests::{member, with},
-        apply::patch_status,
-    },
-    kubernetes::RequestError,
-};
+use crate::{controllers::apply::patch_status, kubernetes::RequestError};
 
 async fn edit(world: &World, path: &str, field: &str, value: Value) {
     let mut object = world.server().objects[path].clone();

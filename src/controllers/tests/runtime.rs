@@ -1,7 +1,9 @@
 //! Tests when the controllers read and write.
 
+use opamp_operator_core::fixtures::member;
+
 use super::*;
-use crate::controllers::{agent_fleet::fleet_counters::tests::member, runtime::CONCURRENCY};
+use crate::controllers::runtime::CONCURRENCY;
 
 const AGENTS: &str = "/apis/opamp.dev/v1alpha1/namespaces/telemetry/agents";
 const SECOND: Duration = Duration::from_secs(1);

@@ -3,16 +3,13 @@
 //! Parses the YAML and serializes it again. Redacts the values of keys that indicate a secret, and all values that the
 //! agent's fleet reads from Secrets. Layout and comments are lost.
 
-use serde_json::Value;
-
-pub use crate::revisions::secret_redactor::REDACTED;
-use crate::{
-    api::agent::NotStored,
-    revisions::{
-        secret_redactor::{self, SecretRedactor, Sensitivity, is_ordinary, is_secret_key, replace_values},
-        yaml::{self, Quoting},
-    },
+use opamp_operator_api::agent::NotStored;
+pub use opamp_operator_core::revisions::secret_redactor::REDACTED;
+use opamp_operator_core::revisions::{
+    secret_redactor::{self, SecretRedactor, Sensitivity, is_ordinary, is_secret_key, replace_values},
+    yaml::{self, Quoting},
 };
+use serde_json::Value;
 
 /// Returns the text without secrets. Fails if the text is not a YAML or JSON map or list, because secrets cannot be
 /// identified in other text, or if the result has more than `max_bytes`. `secrets` are those that may occur in it.

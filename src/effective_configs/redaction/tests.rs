@@ -1,9 +1,9 @@
 //! Tests that redaction keeps everything except secrets.
 
+use opamp_operator_api::agent::NotStored;
 use proptest::prelude::*;
 
 use super::{redact, redact_document};
-use crate::api::agent::NotStored;
 
 /// Redacts a text without any secrets of a fleet.
 fn redacted(text: &str) -> Option<String> {
@@ -184,6 +184,6 @@ fn text_that_aliases_and_indentation_expand_is_refused_within_bounds() {
     let leaves = format!("a: &a [{}]\n", ["x"; 20].join(","));
     let levels = format!("b: &b [{}]\nc: &c [{}]\n", ["*a"; 20].join(","), ["*b"; 10].join(","));
     let text = format!("{leaves}{levels}d: {}*c{}", "{k: ".repeat(55), "}".repeat(55));
-    let result = crate::fuzz::cost::YAML.check(text.len(), || redact(&text, &[], 256 << 10));
+    let result = input_cost::YAML.check(text.len(), || redact(&text, &[], 256 << 10));
     assert_eq!(result, Err(NotStored::TooLarge));
 }

@@ -8,20 +8,21 @@ mod stored;
 use std::{collections::BTreeMap, sync::Arc};
 
 use opamp::{InstanceUid, messages::AgentConfigFile, reports::EffectiveConfigText};
-use serde_json::json;
-
-use super::secret::RedactedConfig;
-use crate::{
-    api::{
-        agent_fleet::AgentFleet,
-        remote_config::{ConfigFormat, TemplateMode},
-    },
+use opamp_operator_api::{
+    agent_fleet::AgentFleet,
+    remote_config::{ConfigFormat, TemplateMode},
+};
+use opamp_operator_core::{
     fleets::{
-        FleetEntry, LoadedRevision, Threshold,
+        FleetEntry, LoadedRevision,
         fleet::{Offering, Revisions},
     },
     revisions::revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
+    rollout::order::Threshold,
 };
+use serde_json::json;
+
+use super::secret::RedactedConfig;
 
 /// The name prefix of the fleet's Secrets. It contains the first 8 hexadecimal digits of the fleet's UID.
 pub(super) const PREFIX: &str = "opamp-effective-0123abcd-";

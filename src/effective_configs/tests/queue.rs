@@ -11,6 +11,7 @@ use kube::{
     core::PartialObjectMeta,
     runtime::watcher::Event::{self, Apply, Delete, Init, InitApply, InitDone},
 };
+use opamp_operator_api::{ObjectKey, agent::NotStored};
 
 use super::{
     super::{
@@ -19,7 +20,6 @@ use super::{
     },
     agent, draft,
 };
-use crate::{api::agent::NotStored, kubernetes::ObjectKey};
 
 const TOO_MANY: SubmitResult = SubmitResult::Rejected(NotStored::TooMany);
 const REFUSED: Option<NotStored> = Some(NotStored::Refused);

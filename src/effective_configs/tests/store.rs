@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use opamp::InstanceUid;
+use opamp_operator_api::{ObjectKey, agent::NotStored};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -12,10 +13,7 @@ use super::{
     api_server::ApiServer,
     draft, fleet, text,
 };
-use crate::{
-    api::agent::NotStored,
-    kubernetes::{ApiRequests, ObjectKey, RateLimits, Scope},
-};
+use crate::kubernetes::{ApiRequests, RateLimits, Scope};
 
 /// Records the notifications from the store.
 #[derive(Default)]

@@ -2,9 +2,9 @@
 
 use k8s_openapi::api::core::v1::Secret;
 use opamp::reports::EffectiveConfigText;
+use opamp_operator_api::agent::NotStored;
 
 use super::{super::secret::*, PREFIX, fleet, fleet_with_secret, text};
-use crate::api::agent::NotStored;
 
 fn drafted(files: &[(&str, &str)]) -> RedactedConfig {
     RedactedConfig::of(&text(files), &fleet(), &[]).expect("a draft")

@@ -7,9 +7,10 @@ use std::{
 
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::runtime::watcher::Event;
+use opamp_operator_api::ObjectKey;
 
 use super::{decide::LEASE_DURATION, holder_identity::HolderIdentity};
-use crate::kubernetes::{ObjectCache, ObjectKey};
+use crate::kubernetes::ObjectCache;
 
 /// How long a replica must be gone before its agents are shown as disconnected. Until then they can connect to another
 /// replica, which saves a write for each agent.

@@ -9,12 +9,14 @@ use kube::{
     api::{Api, ListParams},
 };
 
-use crate::enrollment::{TOKEN, renewed};
-use crate::harness::{
-    Kind, Operator, Scenario,
-    api_proxy::ApiProxy,
-    swarm::{AgentIdentity, Agents, Swarm, agents},
-    wait_for,
+use crate::{
+    enrollment::{TOKEN, renewed},
+    harness::{
+        Kind, Operator, Scenario,
+        api_proxy::ApiProxy,
+        swarm::{AgentIdentity, Agents, Swarm, agents},
+        wait_for,
+    },
 };
 
 /// Each write means two restarts, and the agent backs off in the meantime.

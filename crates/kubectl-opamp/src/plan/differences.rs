@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use opamp::text::shorten;
-use opamp_operator::{
-    api::{agent::Agent, remote_config::TemplateMode},
+use opamp_operator_api::{agent::Agent, remote_config::TemplateMode};
+use opamp_operator_core::{
     forecast::ReceivingAgent,
     revisions::{
         revision::{ContentOrigin, Revision, RevisionEntry},

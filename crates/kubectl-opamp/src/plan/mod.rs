@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, path::PathBuf, process::ExitCode};
 
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
-use opamp_operator::forecast::{ClusterChange, forecast};
+use opamp_operator_core::forecast::{ClusterChange, forecast};
 
 use self::report::{PlanFormat, PlanReport};
 use crate::{

@@ -8,12 +8,12 @@ use kube::{
     Api, Resource as _, ResourceExt as _,
     api::{ApiResource, DynamicObject},
 };
-use opamp_operator::{
-    api::{
-        agent::{Agent, COMPONENTS_CONFIG_MAP},
-        agent_fleet::AgentFleet,
-        crds,
-    },
+use opamp_operator_api::{
+    agent::{Agent, COMPONENTS_CONFIG_MAP},
+    agent_fleet::AgentFleet,
+    crds,
+};
+use opamp_operator_core::{
     fleets::fleet::RevisionReferences,
     forecast::{ClusterChange, FleetEdit},
     revisions::references::SourceKind,

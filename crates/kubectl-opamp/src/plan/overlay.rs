@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
 use kube::{Resource as _, ResourceExt as _};
-use opamp_operator::{
-    api::{agent_fleet::AgentFleet, freeze::FREEZE_ANNOTATION},
+use opamp_operator_api::{agent_fleet::AgentFleet, freeze::FREEZE_ANNOTATION};
+use opamp_operator_core::{
     forecast::{ClusterChange, FleetEdit, NamespaceInputs},
     revisions::{
         references::{SourceKind, UnresolvedReference},

@@ -5,7 +5,7 @@
 
 use std::sync::LazyLock;
 
-use opamp_operator::revisions::secret_redactor::{REDACTED, Sensitivity, replace_values};
+use opamp_operator_core::revisions::secret_redactor::{REDACTED, Sensitivity, replace_values};
 use regex::Regex;
 use serde_json::Value;
 

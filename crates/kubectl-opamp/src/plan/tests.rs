@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use opamp_operator::revisions::{references::SourceKind, revision::Revision};
+use opamp_operator_core::revisions::{references::SourceKind, revision::Revision};
 use serde_json::{Value, from_value, json};
 
 use super::{overlay::StoredNamespace, *};

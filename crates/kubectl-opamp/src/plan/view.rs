@@ -8,10 +8,8 @@ use std::{
 use jiff::Timestamp;
 use kube::ResourceExt as _;
 use opamp::text::shorten;
-use opamp_operator::{
-    api::{freeze::Freeze, rollout::RolloutPhase},
-    forecast::{FleetEdit, FleetForecast, PredictedResult, ReceivingAgent},
-};
+use opamp_operator_api::{freeze::Freeze, rollout::RolloutPhase};
+use opamp_operator_core::forecast::{FleetEdit, FleetForecast, PredictedResult, ReceivingAgent};
 
 use super::{
     differences::differences,

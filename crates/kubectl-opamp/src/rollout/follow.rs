@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
-use opamp_operator::api::{agent_fleet::AgentFleet, remote_config::RemoteConfig};
+use opamp_operator_api::{agent_fleet::AgentFleet, remote_config::RemoteConfig};
 use tokio::time::timeout;
 
 use super::{patches::pending_command, view};

@@ -9,7 +9,7 @@ mod view;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use opamp_operator::api::{agent_fleet::AgentFleet, rollout::RolloutVerb};
+use opamp_operator_api::{agent_fleet::AgentFleet, rollout::RolloutVerb};
 use serde_json::{Value, json};
 
 use self::patches::{annotate, continue_step, undo};

@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use jiff::Timestamp;
 use kube::ResourceExt as _;
-use opamp_operator::api::{
+use opamp_operator_api::{
     agent_fleet::{AgentFleet, RevisionOutcome},
     freeze::Freeze,
     rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutPhase, RolloutStatus, RolloutVerb},

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt as _;
-use opamp_operator::api::{
+use opamp_operator_api::{
     agent_fleet::AgentFleet,
     rollout::{RolloutCounts, RolloutPhase, RolloutStatus},
 };
@@ -29,8 +29,8 @@ pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
     let (mut page, style, namespace) = (Page::default(), summary.health.style(), fleet.namespace().unwrap_or_default());
     page.styled(style.bold(), format!("{namespace}/{}   {revisions}   {}", fleet.name_any(), summary.reason));
     page.line("");
-    if let RolloutCounts { concerned: concerned @ 1.., given, succeeded, pending, failed } = rollout.agents {
-        page.styled(style, format!("  {}  {given} of {concerned} agents", bar(&rollout.agents)));
+    if let RolloutCounts { affected: affected @ 1.., given, succeeded, pending, failed } = rollout.agents {
+        page.styled(style, format!("  {}  {given} of {affected} agents", bar(&rollout.agents)));
         page.line(format!("  █ {succeeded} succeeded   ▒ {pending} pending   ✖ {failed} failed"));
         page.line("");
         add_steps(&mut page, fleet, &rollout, now);
@@ -54,7 +54,7 @@ pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
 
 /// Rounds up, so that one failed agent among thousands is visible. The largest part makes room for this.
 pub(super) fn bar(counts: &RolloutCounts) -> String {
-    let parts = [counts.succeeded, counts.pending, counts.failed, counts.concerned - counts.given];
+    let parts = [counts.succeeded, counts.pending, counts.failed, counts.affected - counts.given];
     let parts = parts.map(|part| usize::try_from(part).unwrap_or_default());
     let total = parts.iter().sum::<usize>().max(1);
     let mut widths = parts.map(|part| (part * BAR_WIDTH).div_ceil(total));

@@ -7,14 +7,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use kube::{Resource, ResourceExt as _};
-use opamp_operator::{
-    api::{agent_fleet::AgentFleet, freeze::Freeze, secrets::check_secret},
-    revisions::{
-        compile::{FleetInput, InputSource, NamedInputs, compile},
-        credentials::Credential,
-        references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference},
-        revision::SecretContent,
-    },
+use opamp_operator_api::{agent_fleet::AgentFleet, freeze::Freeze, secrets::check_secret};
+use opamp_operator_core::revisions::{
+    compile::{FleetInput, InputSource, NamedInputs, compile},
+    credentials::Credential,
+    references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference},
+    revision::SecretContent,
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use opamp_operator::api::GROUP;
+use opamp_operator_api::GROUP;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 use serde_saphyr::Spanned;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use kube::core::{ObjectMeta, cel::Validator};
-use opamp_operator::api::crds;
+use opamp_operator_api::crds;
 use serde_json::{Map, Value};
 
 /// The paths of fields, each with a message.

@@ -37,15 +37,10 @@ pub fn message(input: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "../../../../fuzz/corpus_runner.rs"]
-mod corpus_runner;
-#[cfg(test)]
-#[path = "../../../../fuzz/cost.rs"]
-pub(crate) mod cost;
-
-#[cfg(test)]
 mod tests {
-    use super::{corpus_runner::run_corpus, *};
+    use input_cost::run_corpus;
+
+    use super::*;
 
     #[test]
     fn message_decoders_handle_the_mutated_corpus() {

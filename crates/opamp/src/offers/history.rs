@@ -260,7 +260,7 @@ impl SentOffer {
         if kept.is_empty() {
             return Ok(());
         }
-        let kept = || kept.iter().take(5).fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
+        let kept = || hex::encode(&kept[..kept.len().min(5)]);
         let is_status = trigger == OfferTrigger::ReplyToStatus;
         let error = if is_status && self.is_reported {
             format!("the agent received the offer but rolled back to {} without reporting an error", kept())

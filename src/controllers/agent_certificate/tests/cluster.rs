@@ -12,6 +12,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 use kube::ResourceExt as _;
+use opamp_operator_core::fleets::Policy;
 use serde_json::Value;
 
 use super::{
@@ -20,7 +21,7 @@ use super::{
     member, resources_of, uid,
 };
 use crate::{
-    agent_status::deleted_revoked_agents::DeletedRevokedAgents,
+    agents::cache::deleted_revoked_agents::DeletedRevokedAgents,
     certificates::{
         certificate_secret::{AgentCertificate, KeyOrigin},
         config_maps::{PublishedRevocations, TrustedAuthorities},
@@ -36,7 +37,7 @@ use crate::{
         certificate_authority::plan::plan_revocation_list,
         certificate_context::SigningCa,
     },
-    fleets::{FleetCache, Policy},
+    fleet_cache::FleetCache,
 };
 
 pub(super) struct World {

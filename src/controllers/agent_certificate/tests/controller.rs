@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
 use opamp::InstanceUid;
+use opamp_operator_api::ObjectKey;
 use serde_json::json;
 use tokio::{
     sync::watch,
@@ -29,7 +30,7 @@ use crate::{
         agent_certificate, certificate_authority,
         certificate_context::{CertificateContext, IssuerFaults},
     },
-    kubernetes::{ObjectKey, Scope},
+    kubernetes::Scope,
 };
 
 pub(super) struct Bench {

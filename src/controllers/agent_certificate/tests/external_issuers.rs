@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
+use opamp_operator_api::ObjectKey;
 use rcgen::{CertificateParams, CertificateSigningRequestParams, DnType, KeyPair};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -15,11 +16,8 @@ use super::{
     controller::Bench,
     member, resources_of, uid,
 };
-use crate::{
-    certificates::{
-        ca::CertificateAuthority, certificate_secret::KeyOrigin, csr::CertificateRequest, pem::read_certificates,
-    },
-    kubernetes::ObjectKey,
+use crate::certificates::{
+    ca::CertificateAuthority, certificate_secret::KeyOrigin, csr::CertificateRequest, pem::read_certificates,
 };
 
 fn use_issuer(resources: &mut Resources, name: &str) {

@@ -15,11 +15,25 @@ use std::{collections::BTreeMap, sync::Arc};
 use jiff::Timestamp;
 use kube::Client;
 use opamp::InstanceUid;
+use opamp_operator_api::ObjectKey;
+use opamp_operator_core::{
+    agent_summary::AgentSummary,
+    fixtures,
+    fleets::{
+        FleetEntry, LoadedRevision, Policy,
+        fleet::{Offering, Revisions},
+    },
+    revisions::{
+        connection_settings::{RevisionCertificate, RevisionConnection, RevisionConnectionSettings},
+        revision::Revision,
+    },
+    rollout::order::Threshold,
+};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::{
-    agent_status::{agent_cache::AgentCache, agent_summary::AgentSummary},
+    agents::cache::AgentCache,
     certificates::{
         certificate_cache::CertificateCache,
         certificate_secret::KeyOrigin,
@@ -30,16 +44,8 @@ use crate::{
         trust_store::TrustStore,
     },
     controllers::certificate_context::CertificateContext,
-    fleets::{
-        FleetCache, FleetEntry, LoadedRevision, Policy, Threshold,
-        fleet::{Offering, Revisions},
-        test_fleet,
-    },
-    kubernetes::{ObjectKey, Scope},
-    revisions::{
-        connection_settings::{RevisionCertificate, RevisionConnection, RevisionConnectionSettings},
-        revision::Revision,
-    },
+    fleet_cache::FleetCache,
+    kubernetes::Scope,
 };
 
 /// What the users and the replicas have decided about an agent.
@@ -158,7 +164,7 @@ fn fleet(certificate: RevisionCertificate) -> FleetEntry {
         enrollment: serde_json::from_value(json!({"certificates": {"duration": "10m", "renewBefore": "200s"}}))
             .unwrap(),
         offering: Offering::Revisions(revisions),
-        ..test_fleet("telemetry", "edge")
+        ..fixtures::fleet("telemetry", "edge")
     }
 }
 

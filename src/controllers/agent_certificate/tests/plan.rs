@@ -2,6 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use opamp_operator_api::agent::Access;
+use opamp_operator_core::{
+    agent_summary::AgentSummary,
+    fleets::{FleetEntry, Policy, fleet::Offering},
+    revisions::connection_settings::RevisionCertificate,
+};
+
 use super::{
     super::{
         observe::certificate_settings,
@@ -13,13 +20,9 @@ use super::{
     fleet,
 };
 use crate::{
-    agent_status::agent_summary::AgentSummary,
-    api::agent::Access,
-    certificates::csr::CertificateRequest,
-    certificates::{certificate_secret::KeyOrigin, revocation_list::Revocations},
+    certificates::{certificate_secret::KeyOrigin, csr::CertificateRequest, revocation_list::Revocations},
     controllers::agent_certificate::actions::{CsrAction, answer},
-    fleets::{FleetCache, FleetEntry, Policy, fleet::Offering},
-    revisions::connection_settings::RevisionCertificate,
+    fleet_cache::FleetCache,
 };
 
 fn issuing() -> FleetEntry {

@@ -5,20 +5,22 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use kube::ResourceExt as _;
 use opamp::InstanceUid;
+use opamp_operator_api::{
+    agent::{Access, Agent, AgentStatus},
+    agent_fleet::EffectiveConfigDetail,
+    condition::{ConditionStatus, ConditionType, find},
+    enrollment::Approval,
+    identity::Identity,
+};
+use opamp_operator_core::{
+    agent_summary::AccessDenial,
+    fleets::{AssignmentInput, EnrollingClient, FleetSnapshot},
+};
 
 use crate::{
-    agent_status::{
-        agent_summary::AccessDenial, commands::RequestedCommands, disconnected, encoding::approval_command,
-        from_status::record_from_status,
+    agents::status::{
+        commands::RequestedCommands, disconnected, encoding::approval_command, from_status::record_from_status,
     },
-    api::{
-        agent::{Access, Agent, AgentStatus},
-        agent_fleet::EffectiveConfigDetail,
-        condition::{ConditionStatus, ConditionType, find},
-        enrollment::Approval,
-        identity::Identity,
-    },
-    fleets::{AssignmentInput, EnrollingClient, FleetSnapshot},
     kubernetes::leases::HolderIdentity,
 };
 

@@ -1,13 +1,14 @@
 use std::sync::Arc;
 
+use opamp_operator_api::{agent::AgentSpec, enrollment::Enrollment};
+use opamp_operator_core::{
+    fixtures::fleet,
+    fleets::{AnonymousNamespaces, Policy, fleet::FleetEntry},
+    revisions::revision::SecretContent,
+};
 use serde_json::json;
 
 use super::*;
-use crate::{
-    api::{agent::AgentSpec, enrollment::Enrollment},
-    fleets::{AnonymousNamespaces, Policy, fleet::FleetEntry, test_fleet},
-    revisions::revision::SecretContent,
-};
 
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
 
@@ -30,9 +31,8 @@ fn status(connected: &str, fleet: Option<&str>) -> AgentStatus {
 }
 
 fn snapshot(fleets: &[(&str, &str)]) -> FleetSnapshot {
-    let fleets = fleets
-        .iter()
-        .map(|(namespace, name)| Arc::new(FleetEntry { uid: "uid".into(), ..test_fleet(namespace, name) }));
+    let fleets =
+        fleets.iter().map(|(namespace, name)| Arc::new(FleetEntry { uid: "uid".into(), ..fleet(namespace, name) }));
     let policy = Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Withheld, ..Policy::default() };
     FleetSnapshot::new(fleets.collect(), policy, 1)
 }

@@ -1,0 +1,41 @@
+//! The custom resources of the API group `opamp.dev`, version `v1alpha1`.
+//!
+//! Each kind has its own file. [`condition`] contains what all statuses share, [`reasons`] the reasons of all
+//! conditions. Nothing here sends requests to the API server.
+
+pub mod agent;
+mod agent_connection;
+pub mod agent_fleet;
+mod agent_health;
+pub mod agent_package;
+pub mod command;
+pub mod condition;
+pub mod connection_settings;
+pub mod crds;
+pub mod custom_capability;
+pub mod duration;
+pub mod enrollment;
+pub mod freeze;
+pub mod identity;
+pub mod input_status;
+mod object_key;
+pub mod pod;
+pub mod reasons;
+pub mod remote_config;
+pub mod rollout;
+pub mod secrets;
+pub mod selector;
+#[cfg(test)]
+mod tests;
+
+pub use self::object_key::ObjectKey;
+
+/// The API group of all kinds, and the prefix of labels and annotations.
+pub const GROUP: &str = "opamp.dev";
+/// The label that names the fleet of an Agent or a Secret.
+pub const FLEET_LABEL: &str = "opamp.dev/fleet";
+/// Label of an Agent with the instance UID of its predecessor: the agent that requested this instance UID for itself,
+/// or whose certificate first used it. Revoking the predecessor revokes this agent, too.
+pub const PREDECESSOR_LABEL: &str = "opamp.dev/predecessor";
+/// The field manager of all writes.
+pub const FIELD_MANAGER: &str = "opamp-operator";

@@ -1,0 +1,430 @@
+//! The rollout of a fleet: its strategy in the spec, its progress in the status, and the commands of users.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use jiff::SignedDuration;
+use k8s_openapi::apimachinery::pkg::{apis::meta::v1::Time, util::intstr::IntOrString};
+use kube::KubeSchema;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{duration, selector::AttributeSelector};
+
+/// The annotation of a fleet that contains a [`RolloutCommand`].
+pub const ROLLOUT_ANNOTATION: &str = "opamp.dev/rollout";
+
+/// How a new revision reaches the members.
+#[derive(Clone, Debug, Deserialize, KubeSchema, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RolloutStrategy {
+    /// If true, no further agent gets the update revision, and no new rollout
+    /// starts. A rollback, an abort and a return to the current revision still
+    /// work. While a change waits, the fleet is `Ready=False, Paused`.
+    /// Default: `false`.
+    #[serde(default)]
+    pub paused: bool,
+    /// The steps, from 1 to 16. The last one must have `agents: 100%`. A step
+    /// begins when the agents of the previous one have succeeded. The operator
+    /// skips steps that add no agent. `[{agents: 100%}]` updates all at once.
+    /// Default: 1 agent for 30s, 10% for 1m, 50% for 2m, 100% for 30s.
+    #[serde(default = "default_steps")]
+    #[schemars(length(min = 1, max = 16))]
+    #[x_kube(
+        merge_strategy = ListMerge::Atomic,
+        validation = Rule::new("size(self) == 0 || (has(self[size(self) - 1].agents) && self[size(self) - 1].agents == '100%')")
+            .message("steps: the last step must have agents: 100%"),
+        validation = Rule::new("size(self) == 0 || size(self.filter(step, has(step.selector))) == (has(self[0].selector) ? 1 : 0)")
+            .message("steps: only the first step may have a selector; use several fleets for several rings")
+    )]
+    pub steps: Vec<RolloutStep>,
+    /// How long an agent may apply the update, be unhealthy or be disconnected
+    /// before it counts as failed. The format is hours, minutes and seconds,
+    /// such as `1h30m`; at least `10s`. A step fails if it takes longer than
+    /// twice the sum of this time and its `soak`. Default: `10m`.
+    #[serde(default = "default_progress_deadline")]
+    #[schemars(length(min = 2, max = 32))]
+    #[x_kube(validation = Rule::new("self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') && duration(self) >= duration('10s')")
+        .message("progressDeadline: must be at least 10s, in hours, minutes and seconds such as 1h30m"))]
+    pub progress_deadline: String,
+    /// How many agents may fail: a number, or a percentage of the agents whose
+    /// offer changes. Each step tolerates its share of them, rounded down. If
+    /// more connected members refuse a completed revision, the fleet is
+    /// `Stalled, AgentsFailed`. Default: `2%`.
+    #[serde(default = "default_max_failures")]
+    #[schemars(extend("minimum" = 0, "maximum" = 1_000_000, "pattern" = "^(100|[1-9]?[0-9])%$"))]
+    pub max_failures: IntOrString,
+    /// What happens if too many agents fail.
+    ///
+    /// Possible values:
+    /// - `Rollback`: all agents return to the current revision. The first
+    ///   revision of a fleet, a promoted one and an undo use `Pause` instead.
+    /// - `Pause`: all agents keep the revision that they have.
+    ///
+    /// Default: `Rollback`.
+    #[serde(default)]
+    pub failure_policy: FailurePolicy,
+}
+
+impl Default for RolloutStrategy {
+    fn default() -> Self {
+        Self {
+            paused: false,
+            steps: default_steps(),
+            progress_deadline: default_progress_deadline(),
+            max_failures: default_max_failures(),
+            failure_policy: FailurePolicy::default(),
+        }
+    }
+}
+
+fn default_steps() -> Vec<RolloutStep> {
+    let share = |text: &str| IntOrString::String(text.into());
+    [(IntOrString::Int(1), "30s"), (share("10%"), "1m"), (share("50%"), "2m"), (share("100%"), "30s")]
+        .map(|(agents, soak)| RolloutStep { agents: Some(agents), selector: None, soak: Some(soak.into()) })
+        .into()
+}
+
+fn default_progress_deadline() -> String {
+    "10m".into()
+}
+
+fn default_max_failures() -> IntOrString {
+    IntOrString::String("2%".into())
+}
+
+impl RolloutStrategy {
+    /// Returns the step with this number, counted from 1. Returns the last step if a user has shortened the list.
+    #[must_use]
+    pub fn step(&self, number: usize) -> Option<&RolloutStep> {
+        self.steps.iter().take(number).next_back()
+    }
+
+    /// Returns how many of the `evaluated` agents may fail, if the change concerns `total` agents.
+    #[must_use]
+    pub fn tolerated_failures(&self, evaluated: i64, total: i64) -> i64 {
+        match &self.max_failures {
+            IntOrString::Int(count) => i64::from(*count) * evaluated / total.max(1),
+            IntOrString::String(text) => i64::from(percentage(text)) * evaluated / 100,
+        }
+    }
+}
+
+/// One step of a rollout.
+#[derive(Clone, Debug, Deserialize, KubeSchema, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("has(self.agents) != has(self.selector)")
+    .message("steps: a step must have either agents or selector"))]
+pub struct RolloutStep {
+    /// How many agents have the update in this step, including those of earlier
+    /// steps: a number, or a percentage, which is rounded up. Both refer to the
+    /// connected members whose offer changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "IntOrString", extend("minimum" = 1, "pattern" = "^(100|[1-9][0-9]?)%$"))]
+    pub agents: Option<IntOrString>,
+    /// Selects the agents of the first step, instead of `agents`. The step
+    /// fails if the change concerns none of them. A changed selector applies
+    /// from the next attempt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selector: Option<AttributeSelector>,
+    /// How long each agent must run the update, connected and healthy. The
+    /// format is hours, minutes and seconds, such as `1h30m`; at least `10s`.
+    /// With `Manual`, the fleet is `Ready=False, AwaitingContinue` until a user
+    /// continues. Default: `10s`, and no time in a step with `agents: 100%`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 2, max = 32))]
+    #[x_kube(validation = Rule::new("self == 'Manual' || (self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') && duration(self) >= duration('10s'))")
+        .message("soak: must be Manual, or at least 10s in hours, minutes and seconds such as 1h30m"))]
+    pub soak: Option<String>,
+}
+
+impl RolloutStep {
+    /// Returns how many of `total` agents have the update in this step. One stands in for a selector.
+    #[must_use]
+    pub fn size(&self, total: usize) -> usize {
+        total.min(match &self.agents {
+            Some(IntOrString::Int(count)) => usize::try_from(*count).unwrap_or(1),
+            Some(IntOrString::String(text)) => (usize::from(percentage(text)) * total).div_ceil(100),
+            None => 1,
+        })
+    }
+
+    /// Returns whether the step includes all agents, also those that connect later.
+    #[must_use]
+    pub fn is_for_all(&self) -> bool {
+        matches!(&self.agents, Some(IntOrString::String(text)) if percentage(text) == 100)
+    }
+
+    /// Returns whether only a user can end the step.
+    #[must_use]
+    pub fn is_manual(&self) -> bool {
+        self.soak.as_deref() == Some("Manual")
+    }
+
+    /// Returns how long an agent must run the update to succeed.
+    #[must_use]
+    pub fn soak_time(&self) -> Duration {
+        let default = (!self.is_for_all()).then_some("10s");
+        self.soak.as_deref().or(default).and_then(duration::parse).unwrap_or_default()
+    }
+}
+
+fn percentage(text: &str) -> u8 {
+    text.trim_end_matches('%').parse().unwrap_or_default()
+}
+
+/// What happens if too many agents fail.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+pub enum FailurePolicy {
+    /// All agents return to the current revision.
+    #[default]
+    Rollback,
+    /// All agents keep the revision that they have.
+    Pause,
+}
+
+/// The progress of the update to the update revision.
+#[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RolloutStatus {
+    /// The state of the rollout.
+    ///
+    /// Possible values:
+    /// - `Progressing`: members get the update revision step by step.
+    /// - `Halted`: too many agents have failed. All keep what they have.
+    /// - `RolledBack`: too many agents have failed, or a user has aborted the
+    ///   rollout. All are offered the current revision.
+    /// - `Completed`: the update has become the current revision. The state
+    ///   stays the same until the content changes, even if agents fail.
+    pub phase: RolloutPhase,
+    /// The `epoch` at the start of this attempt. The commands in the annotation
+    /// `opamp.dev/rollout` refer to it. Absent after the content has returned
+    /// to the current revision.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub attempt: i64,
+    /// Grows with every decision about the members' revisions, so that an older
+    /// decision never replaces a newer one.
+    #[schemars(range(min = 0))]
+    pub epoch: i64,
+    /// Which members are offered the update revision: `All`, or those whose
+    /// bucket is below this hexadecimal number. The bucket is a hash of the
+    /// agent and the revision.
+    #[schemars(length(max = 18))]
+    pub threshold: String,
+    /// The step and the number of steps, such as `2/4`. The step is 0 until
+    /// the first one begins.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 5))]
+    pub step: String,
+    /// True after a promotion or an undo: all members get the update at once,
+    /// and the operator does not roll it back by itself.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub at_once: bool,
+    /// The selector that the first step had when the attempt started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selector: Option<AttributeSelector>,
+    /// When the attempt started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub started_at: Option<Time>,
+    /// When the step began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step_started_at: Option<Time>,
+    /// The number of failed agents that a user has accepted with `continue` or
+    /// `promote`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub accepted_failures: i64,
+    /// The number of agents by result. The numbers change only while the phase
+    /// is `Progressing`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub agents: RolloutCounts,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl RolloutStatus {
+    /// Returns the number of the step, or 0 before the first one.
+    #[must_use]
+    pub fn step_number(&self) -> usize {
+        self.step.split_once('/').and_then(|(number, _)| number.parse().ok()).unwrap_or_default()
+    }
+}
+
+/// The state of a rollout.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+pub enum RolloutPhase {
+    /// Members get the update revision step by step.
+    Progressing,
+    /// The update has become the current revision.
+    #[default]
+    Completed,
+    /// The rollout has stopped, and all members are offered the current revision.
+    RolledBack,
+    /// The rollout has stopped, and all members keep their revision.
+    // After a rollback of the operator, a value of the newer version must not make the fleet unreadable.
+    #[serde(other)]
+    Halted,
+}
+
+/// The number of agents in a rollout by result.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RolloutCounts {
+    /// Members whose offer differs between the two revisions.
+    #[schemars(range(min = 0))]
+    #[serde(rename = "concerned")]
+    pub affected: i64,
+    /// Those of them that are offered the update and are evaluated: the sum of
+    /// `succeeded`, `pending` and `failed`.
+    #[schemars(range(min = 0))]
+    pub given: i64,
+    /// Agents that have run the update for the `soak` of this step.
+    #[schemars(range(min = 0))]
+    pub succeeded: i64,
+    /// Agents whose result is not known yet.
+    #[schemars(range(min = 0))]
+    pub pending: i64,
+    /// Agents on which the update has failed.
+    #[schemars(range(min = 0))]
+    pub failed: i64,
+}
+
+/// A user's command, such as `retry-14` or `continue-14.2`. It names its attempt, so it can stay on the fleet.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct RolloutCommand {
+    /// What the user wants.
+    pub verb: RolloutVerb,
+    /// The `status.rollout.attempt` to which the command applies.
+    pub attempt: i64,
+}
+
+/// What a user wants a rollout to do.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum RolloutVerb {
+    /// Pass the step with this number, and accept its failures. Has no effect after a rollback.
+    Continue(usize),
+    /// Update all agents now.
+    Promote,
+    /// Return to the current revision.
+    Abort,
+    /// Start again at the first step.
+    Retry,
+}
+
+impl RolloutVerb {
+    /// Returns whether the command begins a new attempt if the rollout is in this phase.
+    #[must_use]
+    pub fn starts_attempt(self, phase: RolloutPhase) -> bool {
+        self == Self::Retry || self == Self::Promote && phase == RolloutPhase::RolledBack
+    }
+}
+
+/// Error returned when a text is not a [`RolloutCommand`].
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+#[error(
+    "annotation {ROLLOUT_ANNOTATION} must be continue-ATTEMPT.STEP, promote-ATTEMPT, abort-ATTEMPT or retry-ATTEMPT"
+)]
+pub struct InvalidRolloutCommand;
+
+impl FromStr for RolloutCommand {
+    type Err = InvalidRolloutCommand;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (verb, attempt) = match text.split_once('-') {
+            Some(("continue", place)) => {
+                let (attempt, step) = place.split_once('.').ok_or(InvalidRolloutCommand)?;
+                (RolloutVerb::Continue(step.parse().map_err(|_| InvalidRolloutCommand)?), attempt)
+            }
+            Some(("promote", attempt)) => (RolloutVerb::Promote, attempt),
+            Some(("abort", attempt)) => (RolloutVerb::Abort, attempt),
+            Some(("retry", attempt)) => (RolloutVerb::Retry, attempt),
+            Some(_) | None => return Err(InvalidRolloutCommand),
+        };
+        Ok(Self { verb, attempt: attempt.parse().map_err(|_| InvalidRolloutCommand)? })
+    }
+}
+
+impl fmt::Display for RolloutCommand {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let attempt = self.attempt;
+        match self.verb {
+            RolloutVerb::Continue(step) => write!(formatter, "continue-{attempt}.{step}"),
+            RolloutVerb::Promote => write!(formatter, "promote-{attempt}"),
+            RolloutVerb::Abort => write!(formatter, "abort-{attempt}"),
+            RolloutVerb::Retry => write!(formatter, "retry-{attempt}"),
+        }
+    }
+}
+
+/// Restarts of an agent that are further apart are unrelated.
+pub const RESTART_WINDOW: SignedDuration = SignedDuration::from_mins(10);
+
+/// The revision that is assigned to an agent.
+#[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct AssignedRevision {
+    /// The first 10 hex digits of the revision's hash.
+    #[schemars(length(max = 64))]
+    pub hash: String,
+    /// The `metadata.uid` of the fleet to which the revision belongs.
+    #[serde(rename = "fleetUID")]
+    #[schemars(length(max = 64))]
+    pub fleet_uid: String,
+    /// The `status.rollout.epoch` of the fleet when it assigned the revision.
+    /// A new attempt assigns the same revision again.
+    #[schemars(range(min = 0))]
+    pub epoch: i64,
+    /// When the fleet assigned the revision. A requested restart and the release
+    /// of withheld connection settings renew this time, and so the soak.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<Time>,
+    /// True if the agent was unhealthy before it got the revision. The rollout
+    /// then ignores its health.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub was_unhealthy: bool,
+    /// How often `health.startedAt` has changed since the agent applied the
+    /// revision. After 10 minutes without a restart, the next one counts as the
+    /// first. In a rollout, an agent with two restarts has failed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub restarts: i32,
+    /// True after the operator has granted `spec.restart`, until the agent
+    /// restarts. `restarts` does not count that restart.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub expects_restart: bool,
+    /// When the operator noticed the last restart that `restarts` counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restarted_at: Option<Time>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rollout_commands_name_their_attempt() {
+        for (text, verb) in [
+            ("continue-14.2", RolloutVerb::Continue(2)),
+            ("promote-14", RolloutVerb::Promote),
+            ("abort-14", RolloutVerb::Abort),
+            ("retry-14", RolloutVerb::Retry),
+        ] {
+            let command = RolloutCommand { verb, attempt: 14 };
+            assert_eq!((text.parse(), command.to_string()), (Ok(command), text.to_owned()));
+        }
+        for text in ["", "retry", "retry-", "continue-14", "continue-14.x", "abort-14.2", "undo-14"] {
+            assert_eq!(text.parse::<RolloutCommand>(), Err(InvalidRolloutCommand), "{text}");
+        }
+    }
+
+    #[test]
+    fn step_sizes_round_up_and_tolerated_failures_round_down() {
+        let mut strategy = RolloutStrategy::default();
+        assert_eq!(strategy.steps.iter().map(|step| step.size(412)).collect::<Vec<_>>(), [1, 42, 206, 412]);
+        assert_eq!([1, 49, 50, 412].map(|evaluated| strategy.tolerated_failures(evaluated, 412)), [0, 0, 1, 8]);
+        strategy.max_failures = IntOrString::Int(10);
+        assert_eq!([1, 41, 42, 412].map(|evaluated| strategy.tolerated_failures(evaluated, 412)), [0, 0, 1, 10]);
+    }
+}

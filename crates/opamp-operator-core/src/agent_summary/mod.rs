@@ -1,0 +1,511 @@
+//! The summary of an Agent object that the cache stores.
+
+mod attributes;
+mod interner;
+mod requests;
+
+use std::{borrow::Cow, net::SocketAddr, sync::Arc};
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
+use kube_core::{NamespaceResourceScope, Resource};
+use opamp::{
+    InstanceUid,
+    capabilities::CapabilitySet,
+    messages::AgentCapabilities as Capability,
+    offers::{FailedOffer, OfferHash, OfferKind, PerKind},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::rollout::progress::OfferProgress;
+
+pub use self::interner::Interner;
+use self::requests::ObservedSpec;
+pub use self::{
+    attributes::InternedAttributes,
+    requests::{RequestsSummary, due_at},
+};
+use opamp_operator_api::{
+    PREDECESSOR_LABEL,
+    agent::{
+        Access, Agent, AgentConnectionSettings, AgentStatus, AgentTransport, CertificateStatus, ConnectionStatus,
+        FailedConfigStatus, REVOCATION_FINALIZER,
+    },
+    condition::{ConditionStatus, ConditionType, find},
+    identity::Identity,
+    pod::PodReference,
+    reasons::AgentReason,
+    rollout::AssignedRevision,
+};
+
+use crate::rollout::offer_kinds::{prerequisites, result_rules};
+
+/// A compact form of an Agent object. It uses little more than a kilobyte, including the certificate and the connection
+/// settings.
+#[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about an object, not the states of one thing")]
+pub struct AgentSummary {
+    /// The agent's instance UID, which is also the object's name.
+    pub uid: InstanceUid,
+    /// The object's namespace.
+    pub namespace: Arc<str>,
+    /// The object's `metadata.uid`, for preconditions.
+    pub object_uid: Box<str>,
+    /// The object's `resourceVersion`.
+    pub resource_version: Box<str>,
+    /// The object's `metadata.generation`. It grows with each change of the spec.
+    pub generation: i64,
+    /// When the object was created.
+    pub created: Option<Timestamp>,
+    /// Whether a finalizer delays the deletion of the object.
+    pub is_terminating: bool,
+    /// The decision that applies: `spec_access`, or `Revoked` if the predecessor is revoked.
+    pub access: Option<Access>,
+    /// The value of `spec.access`.
+    pub spec_access: Option<Access>,
+    /// The agent in the label `opamp.dev/predecessor`.
+    pub predecessor: Option<InstanceUid>,
+    /// The fleet that selects the agent now.
+    pub fleet: Option<Arc<str>>,
+    /// The fleet that selected the agent last, if none does now.
+    pub last_fleet: Option<Arc<str>>,
+    /// The owner of the status. `None` before the first claim.
+    pub connection: Option<ConnectionSummary>,
+    /// The agent's last identity, as in `status.connection.identity`.
+    pub identity: Option<Arc<str>>,
+    /// The key of the agent's client ([`Identity::client_key`]). The limits apply to all agents of a client together.
+    pub client_key: Option<Arc<str>>,
+    /// The certificate that was issued to the agent.
+    pub certificate: Option<Box<CertificateSummary>>,
+    /// Whether the agent is admitted, according to its status.
+    pub acceptance: Option<Acceptance>,
+    /// Whether a fleet selects the agent.
+    pub is_matched: bool,
+    /// Whether the agent is connected. The retention period starts at `since`.
+    pub connected: Option<ConditionSummary>,
+    /// Whether the agent reports that it is healthy.
+    pub healthy: Option<ConditionSummary>,
+    /// Whether the agent uses the configuration that its fleet offers.
+    pub config_applied: Option<ConditionSummary>,
+    /// The reason of the condition of each prerequisite that the fleet offers.
+    pub prerequisites: PerKind<Option<AgentReason>>,
+    /// What the agent has done with the offers of its revision.
+    pub progress: OfferProgress,
+    /// The agent's attributes, from which the leader computes its offers.
+    pub attributes: InternedAttributes,
+    /// Whether the agent accepts remote configuration (capability `AcceptsRemoteConfig`).
+    pub accepts_remote_config: bool,
+    /// The configuration hash in the agent's last report.
+    pub last_reported: Option<Box<[u8]>>,
+    /// The failed configuration. The operator does not offer it again by itself.
+    pub failed: Option<Box<FailedOffer>>,
+    /// The state of the agent's connection settings. `None` if the status contains none.
+    pub connection_settings: Option<Box<ConnectionSettingsSummary>>,
+    /// Whether the agent accepts connection settings (capability `AcceptsOpAMPConnectionSettings`).
+    pub accepts_connection_settings: bool,
+    /// The capabilities that this version knows.
+    pub capabilities: CapabilitySet,
+    /// When `Accepted` last changed its status.
+    pub accepted_since: Option<Timestamp>,
+    /// Whether a finalizer keeps the object until the published revocation list contains the agent's certificates.
+    pub is_held_for_revocation: bool,
+    /// The revision that the fleet offers to the agent.
+    pub revision: Option<RevisionSummary>,
+    /// The Secret that stores the agent's effective configuration.
+    pub effective_config: Option<Arc<str>>,
+    /// The requests of users. `None` if the agent never had any.
+    pub requests: Option<Box<RequestsSummary>>,
+}
+
+/// Whether an agent is admitted.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub enum Acceptance {
+    /// The agent is admitted.
+    Admitted,
+    /// The fleet requires a user's approval, which is still missing.
+    Pending,
+    /// A user has denied the agent.
+    Denied,
+    /// A user has revoked the agent.
+    Revoked,
+}
+
+/// How a user has excluded an agent.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum AccessDenial {
+    /// `spec.access` is `Denied`.
+    Denied,
+    /// `spec.access` is `Revoked`.
+    Revoked,
+}
+
+impl AccessDenial {
+    /// Returns the acceptance that the agent's status shows.
+    #[must_use]
+    pub fn acceptance(self) -> Acceptance {
+        match self {
+            Self::Denied => Acceptance::Denied,
+            Self::Revoked => Acceptance::Revoked,
+        }
+    }
+}
+
+/// The state of an agent's connection settings, as hashes.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct ConnectionSettingsSummary {
+    /// The offered settings. If the agent does not report their status, the settings that it has probably applied.
+    pub offered: Option<OfferHash>,
+    /// The settings in the agent's last report.
+    pub last_reported: Option<Box<[u8]>>,
+    /// The failed settings. The operator does not offer them again by itself.
+    pub failed: Option<Box<[u8]>>,
+    /// Whether the operator withholds the settings, or a part of them.
+    pub is_withheld: bool,
+}
+
+/// A certificate that was issued to an agent.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct CertificateSummary {
+    /// The serial number, in hex digits.
+    pub serial: Box<str>,
+    /// When the certificate expires.
+    pub not_after: Timestamp,
+    /// When the agent first used the certificate. `None` if it was never seen in use.
+    pub in_use_since: Option<Timestamp>,
+}
+
+impl CertificateSummary {
+    /// Returns whether only this certificate can authenticate the agent: it was seen in use and has not expired.
+    #[must_use]
+    pub fn is_exclusive(&self, now: Timestamp) -> bool {
+        self.in_use_since.is_some() && now < self.not_after
+    }
+}
+
+/// The session and the replica that own the status.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct ConnectionSummary {
+    /// The replica that has or had the session.
+    pub replica: Arc<str>,
+    /// The identifier of this run of the replica.
+    pub incarnation: Arc<str>,
+    /// The epoch of the claim. It grows by one with each session that claims the agent.
+    pub epoch: i64,
+    /// When the session began.
+    pub since: Timestamp,
+    /// The transport of the session.
+    pub transport: AgentTransport,
+    /// The agent's pod, if a token has proven it.
+    pub pod: Option<Box<PodReference>>,
+}
+
+/// A condition without its message.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct ConditionSummary {
+    /// The status of the condition.
+    pub status: ConditionStatus,
+    /// The reason.
+    pub reason: Arc<str>,
+    /// When the status last changed.
+    pub since: Timestamp,
+}
+
+/// The revision that a fleet offers to an agent.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct RevisionSummary {
+    /// The first 10 hex digits of the revision's hash.
+    pub hash: Arc<str>,
+    /// The `metadata.uid` of the fleet. Epochs of different fleets cannot be compared.
+    pub fleet_uid: Arc<str>,
+    /// The fleet's epoch when it assigned the revision.
+    pub epoch: i64,
+    /// When the fleet assigned the revision, or when the agent last restarted or got a withheld part of it.
+    pub undisturbed_since: Timestamp,
+    /// Whether the agent was unhealthy before it got the revision.
+    pub was_unhealthy: bool,
+    /// The number of recent restarts with the revision.
+    pub restarts: i32,
+}
+
+impl AgentSummary {
+    /// Returns whether the agent is connected, according to its status.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.connected.as_ref().is_some_and(|condition| condition.status == ConditionStatus::True)
+    }
+
+    /// Returns the progress of an agent that also needs the settings that the operator withholds.
+    #[must_use]
+    pub fn progress_with_settings(&self) -> &OfferProgress {
+        let is_withheld = self.connection_settings.as_ref().is_some_and(|settings| settings.is_withheld);
+        let is_idle = matches!(self.progress, OfferProgress::Applied | OfferProgress::Unanswered);
+        if is_withheld && is_idle { &OfferProgress::Connecting } else { &self.progress }
+    }
+
+    /// Returns whether the agent has announced its disconnect.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.connected.as_ref().is_some_and(|it| *it.reason == *AgentReason::AgentDisconnected.declaration().name)
+    }
+
+    /// Returns whether the agent has lost its connection within this period, and so will probably return.
+    #[must_use]
+    pub fn is_reconnecting(&self, period: SignedDuration, now: Timestamp) -> bool {
+        let lost = self.connected.as_ref().filter(|_| !self.is_connected() && !self.has_left());
+        lost.is_some_and(|lost| now.duration_since(lost.since) < period)
+    }
+
+    /// Returns whether a user has denied or revoked the agent.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        matches!(self.access, Some(Access::Denied | Access::Revoked))
+    }
+
+    /// Returns whether the agent is revoked only because its predecessor is.
+    #[must_use]
+    pub fn inherits_revocation(&self) -> bool {
+        self.access != self.spec_access
+    }
+
+    /// Returns whether no fleet has ever selected the agent.
+    #[must_use]
+    pub fn never_matched(&self) -> bool {
+        self.fleet.is_none() && self.last_fleet.is_none()
+    }
+
+    /// Returns whether the agent waits for a user's approval, according to its status.
+    #[must_use]
+    pub fn is_pending(&self) -> bool {
+        self.acceptance == Some(Acceptance::Pending)
+    }
+
+    /// Returns the agent's pod, if a token has proven it.
+    #[must_use]
+    pub fn pod(&self) -> Option<&PodReference> {
+        self.connection.as_ref()?.pod.as_deref()
+    }
+
+    /// Returns an upper bound of the memory that the summary and its entry in the cache need, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        const FIXED_BYTES: usize = 1_500;
+        let failure = self.failed.as_ref().map_or(0, |failed| failed.error.len());
+        FIXED_BYTES + failure + self.attributes.memory_bytes()
+    }
+
+    /// Returns the epoch of the last claim, or 0 before the first.
+    #[must_use]
+    pub fn epoch(&self) -> i64 {
+        self.connection.as_ref().map_or(0, |connection| connection.epoch)
+    }
+}
+
+/// The object as the watch reads it. An agent whose object is unreadable has no access, so every enum must accept the
+/// values of a newer version: `spec.access` here, and those of the status with `#[serde(other)]`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct ObservedAgent {
+    metadata: ObjectMeta,
+    spec: ObservedSpec,
+    #[serde(default)]
+    status: AgentStatus,
+}
+
+impl ObservedAgent {
+    /// Returns what stands in for an unreadable object. It may contain a denial, so it counts as one.
+    pub fn unreadable(metadata: ObjectMeta) -> Self {
+        let spec = ObservedSpec { access: "Unreadable".into(), ..ObservedSpec::default() };
+        Self { metadata, spec, status: AgentStatus::default() }
+    }
+}
+
+impl Resource for ObservedAgent {
+    type DynamicType = ();
+    type Scope = NamespaceResourceScope;
+
+    fn kind(dynamic: &()) -> Cow<'_, str> {
+        Agent::kind(dynamic)
+    }
+
+    fn group(dynamic: &()) -> Cow<'_, str> {
+        Agent::group(dynamic)
+    }
+
+    fn version(dynamic: &()) -> Cow<'_, str> {
+        Agent::version(dynamic)
+    }
+
+    fn plural(dynamic: &()) -> Cow<'_, str> {
+        Agent::plural(dynamic)
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
+
+fn failed_offer(FailedConfigStatus { hash, error, at }: FailedConfigStatus) -> Option<Box<FailedOffer>> {
+    Some(Box::new(FailedOffer { hash: parse_hash(&hash)?.into(), error, at: at.0 }))
+}
+
+fn parse_hash(digits: &str) -> Option<Box<[u8]>> {
+    hex::decode(digits).ok().map(Vec::into_boxed_slice)
+}
+
+fn client_key(connection: &ConnectionStatus) -> Option<String> {
+    let address: SocketAddr = connection.remote_address.parse().ok()?;
+    Some(Identity::parse(&connection.identity)?.client_key(address.ip()))
+}
+
+impl ConnectionSummary {
+    fn new(connection: &ConnectionStatus, interner: &mut Interner) -> Self {
+        let (replica, incarnation) = (interner.intern(&connection.replica), interner.intern(&connection.incarnation));
+        Self {
+            replica,
+            incarnation,
+            epoch: connection.epoch,
+            since: connection.since.0,
+            transport: connection.transport,
+            pod: connection.pod.clone().map(Box::new),
+        }
+    }
+}
+
+impl RevisionSummary {
+    fn new(revision: AssignedRevision, conditions: &[Condition], interner: &mut Interner) -> Self {
+        let AssignedRevision { hash, fleet_uid, epoch, since, was_unhealthy, restarts, restarted_at, .. } = revision;
+        let (hash, fleet_uid) = (interner.intern(&hash), interner.intern(&fleet_uid));
+        let changes = prerequisites().filter_map(|(_, it)| Some(find(conditions, it)?.last_transition_time.clone()));
+        let undisturbed_since = restarted_at.max(since).max(changes.max()).map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+        Self { hash, fleet_uid, epoch, undisturbed_since, was_unhealthy, restarts }
+    }
+}
+
+impl From<AgentConnectionSettings> for ConnectionSettingsSummary {
+    fn from(settings: AgentConnectionSettings) -> Self {
+        let hash = |digits: &str| Some(OfferHash::from_digest((*parse_hash(digits)?).try_into().ok()?));
+        Self {
+            offered: settings.offered.as_deref().and_then(hash),
+            last_reported: settings.last_reported.as_deref().and_then(parse_hash),
+            is_withheld: !settings.withheld.is_empty(),
+            failed: settings.failed.and_then(|failed| parse_hash(&failed.hash)),
+        }
+    }
+}
+
+impl From<CertificateStatus> for CertificateSummary {
+    fn from(certificate: CertificateStatus) -> Self {
+        Self {
+            serial: certificate.serial.into(),
+            not_after: certificate.not_after.0,
+            in_use_since: certificate.in_use_since.map(|time| time.0),
+        }
+    }
+}
+
+/// Returns the summary of an object. `None` if its name is not an instance UID; only a user can create such an object.
+pub fn summarise(
+    ObservedAgent { metadata, spec, status }: ObservedAgent,
+    interner: &mut Interner,
+) -> Option<AgentSummary> {
+    let (uid, progress) = (instance_uid_from_name(&metadata)?, OfferProgress::of(&status));
+    let (access, capabilities) = (spec.access(), CapabilitySet::from_names(&status.capabilities));
+    let (connection, remote_config) = (status.connection.as_ref(), status.remote_config.clone().unwrap_or_default());
+    let predecessor =
+        metadata.labels.as_ref().and_then(|labels| InstanceUid::from_name(labels.get(PREDECESSOR_LABEL)?));
+    let mut condition = |kind| summarise_condition(&status.conditions, kind, interner);
+    Some(AgentSummary {
+        uid,
+        requests: spec.requests(uid, metadata.generation, &status),
+        is_matched: condition(ConditionType::Matched).is_some_and(|it| it.status == ConditionStatus::True),
+        connected: condition(ConditionType::Connected),
+        healthy: condition(ConditionType::Healthy),
+        config_applied: condition(ConditionType::ConfigApplied),
+        prerequisites: PerKind::from_fn(|kind| prerequisite_reason(kind, &status.conditions)),
+        acceptance: acceptance(&status.conditions),
+        accepted_since: find(&status.conditions, ConditionType::Accepted).map(|found| found.last_transition_time.0),
+        progress,
+        attributes: InternedAttributes::new(status.attributes.unwrap_or_default(), interner),
+        capabilities,
+        accepts_remote_config: capabilities.has(Capability::AcceptsRemoteConfig),
+        accepts_connection_settings: capabilities.has(Capability::AcceptsOpAmpConnectionSettings),
+        namespace: interner.intern(metadata.namespace.as_deref().unwrap_or_default()),
+        object_uid: metadata.uid.unwrap_or_default().into(),
+        resource_version: metadata.resource_version.unwrap_or_default().into(),
+        generation: metadata.generation.unwrap_or_default(),
+        created: metadata.creation_timestamp.map(|time| time.0),
+        is_terminating: metadata.deletion_timestamp.is_some(),
+        is_held_for_revocation: metadata.finalizers.iter().flatten().any(|finalizer| finalizer == REVOCATION_FINALIZER),
+        access,
+        spec_access: access,
+        predecessor,
+        fleet: status.fleet.map(|name| interner.intern(&name)),
+        last_fleet: status.last_fleet.map(|name| interner.intern(&name)),
+        identity: connection.map(|connection| interner.intern(&connection.identity)),
+        client_key: connection.and_then(client_key).map(|key| interner.intern(&key)),
+        connection: connection.map(|connection| ConnectionSummary::new(connection, interner)),
+        certificate: status.certificate.map(|certificate| Box::new(certificate.into())),
+        connection_settings: status.connection_settings.map(|settings| Box::new(settings.into())),
+        last_reported: remote_config.last_reported.as_deref().and_then(parse_hash),
+        failed: remote_config.failed.and_then(failed_offer),
+        revision: status.revision.map(|revision| RevisionSummary::new(revision, &status.conditions, interner)),
+        effective_config: status.effective_config.and_then(|config| Some(interner.intern(&config.secret_ref?.name))),
+    })
+}
+
+/// Returns the summary of an object with this status. Fields that do not come from the status stay empty.
+#[must_use]
+pub fn summarise_status(uid: InstanceUid, namespace: &str, status: &AgentStatus) -> Option<AgentSummary> {
+    let metadata = ObjectMeta { name: Some(uid.to_string()), namespace: Some(namespace.into()), ..Default::default() };
+    let agent = ObservedAgent { metadata, spec: ObservedSpec::default(), status: status.clone() };
+    summarise(agent, &mut Interner::default())
+}
+
+/// Returns the instance UID in the object's name. `None` if the name is not in canonical form, so that each agent has
+/// exactly one name.
+pub fn instance_uid_from_name(metadata: &ObjectMeta) -> Option<InstanceUid> {
+    let name = metadata.name.as_deref()?;
+    InstanceUid::from_name(name).filter(|uid| uid.to_string() == name)
+}
+
+fn acceptance(conditions: &[Condition]) -> Option<Acceptance> {
+    let condition = find(conditions, ConditionType::Accepted)?;
+    match condition.reason.as_str() {
+        _ if verdict(condition) == ConditionStatus::True => Some(Acceptance::Admitted),
+        "PendingApproval" => Some(Acceptance::Pending),
+        "Denied" => Some(Acceptance::Denied),
+        "Revoked" => Some(Acceptance::Revoked),
+        _ => None,
+    }
+}
+
+fn prerequisite_reason(kind: OfferKind, conditions: &[Condition]) -> Option<AgentReason> {
+    let condition = find(conditions, result_rules(kind).prerequisite?)?;
+    AgentReason::ALL.iter().copied().find(|reason| reason.declaration().name == condition.reason)
+}
+
+fn summarise_condition(
+    conditions: &[Condition],
+    kind: ConditionType,
+    interner: &mut Interner,
+) -> Option<ConditionSummary> {
+    find(conditions, kind).map(|condition| ConditionSummary {
+        status: verdict(condition),
+        reason: interner.intern(&condition.reason),
+        since: condition.last_transition_time.0,
+    })
+}
+
+fn verdict(condition: &Condition) -> ConditionStatus {
+    match condition.status.as_str() {
+        "True" => ConditionStatus::True,
+        "False" => ConditionStatus::False,
+        _ => ConditionStatus::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests;

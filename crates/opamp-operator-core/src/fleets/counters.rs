@@ -1,0 +1,300 @@
+//! Counts the members of a fleet.
+//!
+//! Each reconcile counts all members again. This takes about a millisecond for ten thousand agents, and the counters
+//! cannot drift.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use jiff::{SignedDuration, Timestamp};
+use opamp_operator_api::{
+    ObjectKey,
+    agent_fleet::{AgentCounts, AgentFailure},
+    condition::ConditionStatus,
+    reasons::AgentReason,
+};
+
+use crate::{
+    agent_summary::{AgentSummary, ConditionSummary},
+    fleets::fleet::RevisionReferences,
+    rollout::{
+        offer_kinds::{prerequisites, result_rules},
+        progress::OfferProgress,
+    },
+};
+
+/// Maximum number of failures in a fleet's status.
+const MAX_FAILURES: usize = 20;
+
+/// How long an agent is expected to return after its connection has ended, unless the agent announced the disconnect.
+/// It may connect again on its own, or after a restart of the operator.
+const RECONNECT_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(1);
+
+/// The counters of one fleet.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct FleetCounters {
+    /// The number of members by state.
+    pub counts: AgentCounts,
+    /// The first failures, ordered by the name of the Agent, so that each count selects the same ones.
+    pub failures: Vec<AgentFailure>,
+    /// The number of members that could refuse an offer: they accept offers, and were connected within the last minute.
+    /// Members that take only settings do not raise it while other members refuse their revision.
+    pub present: i64,
+    /// The number of other members that refuse their revision, and examples of them.
+    absent_refusals: (i64, Vec<AgentFailure>),
+}
+
+impl FleetCounters {
+    /// Counts a member. The members must come in the order of their names.
+    fn add(&mut self, agent: &AgentSummary, fleet_uid: &str, offered: Option<&String>, now: Timestamp) {
+        let counts = &mut self.counts;
+        counts.matched += 1;
+        if agent.is_connected() {
+            counts.connected += 1;
+            counts.healthy += i64::from(is_true(agent.healthy.as_ref()));
+            let is_unhealthy = agent.healthy.as_ref().is_some_and(|health| health.status == ConditionStatus::False);
+            *counts.unhealthy.get_or_insert_default() += i64::from(is_unhealthy);
+        }
+        // Members that wait for a user's approval are offered nothing that they could answer.
+        if agent.is_pending() {
+            *counts.pending_approval.get_or_insert_default() += 1;
+            return;
+        }
+        for (kind, reason) in prerequisites().filter_map(|(kind, _)| Some((kind, agent.prerequisites[kind]?))) {
+            (result_rules(kind).count)(counts, reason);
+        }
+        counts.unsupported += i64::from(!agent.accepts_remote_config);
+        let takes_settings = agent.accepts_connection_settings || is_offered_settings(agent);
+        if !takes_settings && !takes_more_than_settings(agent) {
+            return;
+        }
+        let reported = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == *fleet_uid);
+        let is_comparable = reported.zip(offered).is_some_and(|(reported, offered)| *reported.hash == **offered);
+        let has_applied = is_comparable && runs_its_revision(agent);
+        let is_present = agent.is_connected() || agent.is_reconnecting(RECONNECT_GRACE_PERIOD, now);
+        self.present += i64::from(is_present);
+        counts.up_to_date += i64::from(has_applied && agent.is_connected());
+        if is_comparable && let OfferProgress::Refused(refusal) = &agent.progress {
+            let (absent, examples) = &mut self.absent_refusals;
+            let (failed, failures) =
+                if is_present { (&mut counts.failed, &mut self.failures) } else { (absent, examples) };
+            *failed += 1;
+            add_failure(failures, agent, refusal.reason, &refusal.message);
+        }
+    }
+
+    /// A fleet must not become ready because all agents have exited with an error.
+    fn has_only_absent_refusals(&self) -> bool {
+        self.counts.up_to_date == 0 && self.counts.failed == 0 && self.absent_refusals.0 > 0
+    }
+}
+
+fn takes_more_than_settings(agent: &AgentSummary) -> bool {
+    agent.accepts_remote_config || prerequisites().any(|(kind, _)| kind.is_accepted_with(agent.capabilities))
+}
+
+fn runs_its_revision(agent: &AgentSummary) -> bool {
+    let has =
+        |status| prerequisites().any(|(kind, _)| agent.prerequisites[kind].map(AgentReason::verdict) == Some(status));
+    if has(ConditionStatus::False) {
+        false
+    } else if agent.accepts_remote_config {
+        is_true(agent.config_applied.as_ref())
+    } else {
+        has(ConditionStatus::True)
+            || is_offered_settings(agent) && *agent.progress_with_settings() == OfferProgress::Applied
+    }
+}
+
+fn is_offered_settings(agent: &AgentSummary) -> bool {
+    agent.connection_settings.as_ref().is_some_and(|settings| settings.offered.is_some())
+}
+
+/// Adds an example to `status.failures`, unless the list is full.
+pub fn add_failure(failures: &mut Vec<AgentFailure>, agent: &AgentSummary, reason: &str, message: &str) {
+    if failures.len() < MAX_FAILURES {
+        let host = agent.attributes.get("host.name").map(Into::into);
+        failures.push(AgentFailure {
+            agent: agent.uid.to_string(),
+            host,
+            reason: reason.into(),
+            message: message.into(),
+        });
+    }
+}
+
+/// The members of each fleet that have an Agent object, ordered by UID.
+pub type FleetMembers = BTreeMap<ObjectKey, Vec<Arc<AgentSummary>>>;
+
+/// Finds the members of all fleets. `agents` are ordered by UID.
+pub fn group_by_fleet(agents: Vec<Arc<AgentSummary>>) -> FleetMembers {
+    let mut members = FleetMembers::new();
+    for agent in agents.into_iter().filter(|agent| agent.is_matched) {
+        if let Some(fleet) = &agent.fleet {
+            members.entry(ObjectKey::new(&*agent.namespace, &**fleet)).or_default().push(agent);
+        }
+    }
+    members
+}
+
+/// Compares the members of a fleet with the revisions that it offers.
+pub fn count(
+    members: &[Arc<AgentSummary>],
+    fleet_uid: &str,
+    offered: &RevisionReferences,
+    now: Timestamp,
+) -> FleetCounters {
+    let mut counters = FleetCounters::default();
+    (counters.counts.pending_approval, counters.counts.unhealthy) = (Some(0), Some(0));
+    // Members that take only settings prove nothing about the rest of a revision.
+    let mut configured = FleetCounters::default();
+    for agent in members {
+        let revision = offered.for_agent(&agent.uid, |key| agent.attributes.get(key), fleet_uid, String::clone);
+        counters.add(agent, fleet_uid, revision, now);
+        if takes_more_than_settings(agent) {
+            configured.add(agent, fleet_uid, revision, now);
+        }
+    }
+    if configured.counts.failed > 0 || configured.has_only_absent_refusals() {
+        counters.present = configured.present;
+    }
+    if counters.has_only_absent_refusals() || configured.has_only_absent_refusals() {
+        let (absent, examples) = std::mem::take(&mut counters.absent_refusals);
+        counters.counts.failed += absent;
+        counters.failures.extend(examples);
+        counters.failures.sort_by(|a, b| a.agent.cmp(&b.agent));
+        counters.failures.truncate(MAX_FAILURES);
+    }
+    counters
+}
+
+fn is_true(condition: Option<&ConditionSummary>) -> bool {
+    condition.is_some_and(|condition| condition.status == ConditionStatus::True)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::{
+        fixtures::{SINCE, member, summaries, with},
+        rollout::order::Threshold,
+    };
+
+    /// One minute after [`SINCE`].
+    const NOW: Timestamp = Timestamp::constant(1_795_953_660, 0);
+
+    fn counters(agents: Vec<Value>) -> FleetCounters {
+        let (current, update) = (Some("3f9a1c2b07".into()), Some("77aa0e1944".into()));
+        let offered = RevisionReferences { current, update, threshold: Threshold::All, epoch: 2, attempt: None };
+        let mut members = group_by_fleet(summaries(agents));
+        count(&members.remove(&ObjectKey::new("telemetry", "edge")).unwrap_or_default(), "edge-uid", &offered, NOW)
+    }
+
+    /// Returns the numbers of members that are matched, connected, healthy, up to date, failed and unsupported.
+    fn numbers(agents: Vec<Value>) -> [i64; 6] {
+        let AgentCounts { matched, connected, healthy, up_to_date, failed, unsupported, .. } = counters(agents).counts;
+        [matched, connected, healthy, up_to_date, failed, unsupported]
+    }
+
+    #[test]
+    fn fleet_counters_reflect_agent_status() {
+        let mut incapable = member(1);
+        incapable["status"]["capabilities"] = json!([]);
+        let mut older = member(1);
+        older["status"]["revision"]["hash"] = "3f9a1c2b07".into();
+        let mut of_a_previous_fleet = member(1);
+        of_a_previous_fleet["status"]["revision"]["fleetUID"] = "previous-uid".into();
+        let mut elsewhere = member(1);
+        elsewhere["metadata"]["namespace"] = "shop".into();
+        for (case, agent, expected) in [
+            ("healthy", member(1), [1, 1, 1, 1, 0, 0]),
+            ("not matched", with(member(1), 0, "False", "NoFleetSelects"), [0, 0, 0, 0, 0, 0]),
+            ("in another namespace", elsewhere, [0, 0, 0, 0, 0, 0]),
+            ("disconnected", with(member(1), 1, "False", "ConnectionClosed"), [1, 0, 0, 0, 0, 0]),
+            ("its replica is gone", with(member(1), 1, "Unknown", "ReplicaGone"), [1, 0, 0, 0, 0, 0]),
+            ("failed", with(member(1), 2, "False", "ConfigFailed"), [1, 1, 1, 0, 1, 0]),
+            ("template failed", with(member(1), 2, "False", "TemplateFailed"), [1, 1, 1, 0, 1, 0]),
+            ("applying", with(member(1), 2, "False", "Applying"), [1, 1, 1, 0, 0, 0]),
+            ("unhealthy", with(member(1), 3, "False", "ReportedUnhealthy"), [1, 1, 0, 1, 0, 0]),
+            ("takes no configuration", incapable, [1, 1, 1, 0, 0, 1]),
+            ("has applied an older revision", older.clone(), [1, 1, 1, 0, 0, 0]),
+            ("failed at an older revision", with(older, 2, "False", "ConfigFailed"), [1, 1, 1, 0, 0, 0]),
+            ("has what a deleted fleet of that name gave", of_a_previous_fleet, [1, 1, 1, 0, 0, 0]),
+        ] {
+            assert_eq!(numbers(vec![agent]), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn refusals_of_absent_agents_count_only_while_no_agent_runs_the_revision() {
+        let mut returning = with(with(member(1), 1, "False", "ConnectionClosed"), 2, "False", "ConfigFailed");
+        assert_eq!(counters(vec![returning.clone()]).counts.failed, 1, "no agent runs the revision");
+        assert_eq!(
+            counters(vec![returning.clone(), member(2)]).counts.failed,
+            0,
+            "a disconnected agent is not counted"
+        );
+        returning["status"]["conditions"][1]["lastTransitionTime"] = "2026-11-29T12:00:01Z".into();
+        assert_eq!(
+            counters(vec![returning.clone(), member(2)]).counts.failed,
+            1,
+            "it was connected within the last minute"
+        );
+        let gone = with(returning, 1, "False", "AgentDisconnected");
+        assert_eq!(counters(vec![gone, member(2)]).counts.failed, 0, "an agent that disconnected is not counted");
+    }
+
+    #[test]
+    fn agents_pending_approval_count_as_matched_but_not_as_unsupported() {
+        let mut pending = with(member(1), 2, "Unknown", "NotAccepted");
+        let conditions = pending["status"]["conditions"].as_array_mut().expect("a list");
+        conditions.push(json!({"type": "Accepted", "status": "False", "reason": "PendingApproval", "message": "",
+            "lastTransitionTime": SINCE}));
+        pending["status"]["capabilities"] = json!([]);
+        assert_eq!(numbers(vec![pending.clone(), member(2)]), [2, 2, 2, 1, 0, 0]);
+        assert_eq!(counters(vec![pending, member(2)]).counts.pending_approval, Some(1));
+        assert_eq!(counters(vec![member(2)]).counts.pending_approval, Some(0));
+    }
+
+    #[test]
+    fn fleet_status_lists_the_first_20_failures_by_agent_name() {
+        let failed = |number| with(member(number), 2, "False", "ConfigFailed");
+        let upwards = counters((1..=30).map(failed).collect());
+        let downwards = counters((1..=30).rev().map(failed).collect());
+        assert_eq!(upwards, downwards);
+        assert_eq!((upwards.counts.failed, upwards.failures.len()), (30, 20));
+        assert_eq!(upwards.failures[19].agent, "01900000-0000-7000-8000-000000000014");
+        assert_eq!(upwards.failures[0].message, "no such exporter");
+    }
+
+    #[test]
+    fn agent_that_accepts_only_telemetry_settings_is_counted_by_their_result() {
+        let hash = "ab".repeat(32);
+        for (settings, up_to_date, failed) in [
+            (json!(null), 0, 0),
+            (json!({"offered": hash}), 0, 0),
+            (json!({"offered": hash, "lastReported": hash}), 1, 0),
+            (json!({"offered": hash, "lastReported": hash, "withheld": "why"}), 0, 0),
+            (json!({"offered": hash, "failed": {"hash": hash, "error": "no route", "at": SINCE}}), 0, 1),
+        ] {
+            let mut agent = with(member(1), 2, "Unknown", "Unsupported");
+            agent["status"]["capabilities"] = json!(["ReportsOwnLogs", "ReportsConnectionSettingsStatus"]);
+            agent["status"]["connectionSettings"] = settings.clone();
+            assert_eq!(numbers(vec![agent]), [1, 1, 1, up_to_date, failed, 1], "{settings}");
+        }
+    }
+
+    #[test]
+    fn agent_that_takes_only_settings_hides_no_refused_configuration() {
+        let mut other = with(member(2), 2, "Unknown", "Unsupported");
+        other["status"]["capabilities"] = json!(["ReportsOwnLogs"]);
+        other["status"]["connectionSettings"] = json!({"offered": "ab".repeat(32)});
+        let refusing = with(member(1), 2, "False", "ConfigFailed");
+        let exited = with(refusing.clone(), 1, "False", "AgentDisconnected");
+        for (agent, expected) in [(member(1), (2, 0, 2)), (refusing, (1, 1, 1)), (exited, (1, 1, 0))] {
+            let FleetCounters { counts, present, .. } = counters(vec![agent, other.clone()]);
+            assert_eq!((counts.up_to_date, counts.failed, present), expected);
+        }
+    }
+}

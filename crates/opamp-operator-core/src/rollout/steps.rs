@@ -1,0 +1,78 @@
+//! Chooses the agents of the next step.
+
+use jiff::{SignedDuration, Timestamp};
+use opamp_operator_api::{
+    condition::ConditionStatus,
+    rollout::{RolloutStatus, RolloutStep},
+};
+
+use crate::rollout::{affected_agents::AffectedAgent, order::Threshold};
+
+/// How long an agent that has lost its connection is expected to return.
+const RECONNECT_PERIOD: SignedDuration = SignedDuration::from_mins(10);
+
+/// How often the first step gets another agent. The update itself may be the reason why its agents leave the fleet.
+const MAX_SUBSTITUTES: i64 = 2;
+
+/// What follows a step.
+pub(super) enum NextStep {
+    /// The step with this number and threshold.
+    Begin(usize, Threshold),
+    /// Too few agents are connected to choose from.
+    Wait,
+    /// No remaining step adds an agent.
+    Complete,
+}
+
+pub(super) fn next_step(
+    steps: &[RolloutStep],
+    rollout: &RolloutStatus,
+    affected: &[AffectedAgent],
+    now: Timestamp,
+) -> NextStep {
+    let reached = Threshold::of(rollout);
+    if rollout.at_once || reached == Threshold::All && rollout.step_number() >= steps.len() {
+        return NextStep::Complete;
+    }
+    let connected = affected.iter().filter(|member| member.agent.is_connected() && member.error.is_none());
+    let mut order: Vec<_> = connected.map(|member| member.position(rollout)).collect();
+    order.sort_unstable();
+    if order.is_empty() || are_most_reconnecting(affected, now) {
+        return NextStep::Wait;
+    }
+    if rollout.step_number() == 0 && rollout.selector.is_some() {
+        return NextStep::Begin(1, Threshold::CANARIES);
+    }
+    // A user may have shortened the list. The last step still applies.
+    for (number, step) in (1..).zip(steps).skip(rollout.step_number().min(steps.len().saturating_sub(1))) {
+        let last = order[step.size(order.len()).saturating_sub(1)];
+        if step.is_manual() || !reached.includes(last) {
+            let threshold = if step.is_for_all() { Threshold::All } else { Threshold::up_to(last) };
+            return NextStep::Begin(number, threshold.max(reached));
+        }
+    }
+    NextStep::Complete
+}
+
+/// A threshold for one of a few connected agents would include many of those that are about to return.
+fn are_most_reconnecting(affected: &[AffectedAgent], now: Timestamp) -> bool {
+    let returning = affected.iter().filter(|member| member.agent.is_reconnecting(RECONNECT_PERIOD, now)).count();
+    returning > affected.iter().filter(|member| member.agent.is_connected()).count()
+}
+
+/// Returns a threshold that adds the next healthy agent to the first step, if the agents of that step prove nothing:
+/// they were gone before they got the update, or were already unhealthy.
+pub(super) fn substitute(rollout: &RolloutStatus, affected: &[AffectedAgent], now: Timestamp) -> Option<Threshold> {
+    // The first step and each substitute have raised the epoch by one.
+    let may_grow = rollout.step_number() == 1 && rollout.epoch - rollout.attempt <= MAX_SUBSTITUTES;
+    let is_decided = rollout.agents.succeeded == rollout.agents.given;
+    if !may_grow || !is_decided || rollout.selector.is_some() || are_most_reconnecting(affected, now) {
+        return None;
+    }
+    let healthy = affected.iter().filter(|AffectedAgent { agent, error, .. }| {
+        let is_unhealthy = agent.healthy.as_ref().is_some_and(|health| health.status == ConditionStatus::False);
+        agent.is_connected() && error.is_none() && !is_unhealthy
+    });
+    let first = healthy.map(|member| member.position(rollout)).min()?;
+    Some(Threshold::up_to(first)).filter(|threshold| *threshold > Threshold::of(rollout))
+}

@@ -1,0 +1,189 @@
+//! Decides from its status whether the update has succeeded on an agent.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use opamp::session::SILENCE_LIMIT;
+use opamp_operator_api::{
+    agent::AgentTransport,
+    agent_fleet::AgentFailure,
+    condition::ConditionStatus,
+    reasons::AgentReason,
+    rollout::{RESTART_WINDOW, RolloutCounts, RolloutStatus},
+};
+
+use crate::{
+    agent_summary::{AgentSummary, RevisionSummary},
+    fleets::counters::add_failure,
+    rollout::{affected_agents::AffectedAgent, order::Threshold, progress::OfferProgress},
+};
+
+/// One restart may be part of applying the update, or a coincidence.
+const CRASH_LOOP_RESTARTS: i32 = 2;
+const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
+
+enum AgentVerdict<'a> {
+    NotCounted,
+    Succeeded,
+    /// The verdict changes at this time, unless the agent reports something before.
+    Pending(Timestamp),
+    /// Contains a reason and a message.
+    Failed(&'a str, &'a str),
+}
+
+/// The verdicts of all agents.
+#[derive(Default)]
+pub(super) struct StepEvaluation {
+    pub counts: RolloutCounts,
+    pub failures: Vec<AgentFailure>,
+    /// When the next verdict changes by itself.
+    pub deadline: Option<Timestamp>,
+}
+
+/// What an agent must achieve in a step.
+pub(super) struct StepCriteria<'a> {
+    pub fleet_uid: &'a str,
+    pub update: &'a str,
+    pub rollout: &'a RolloutStatus,
+    pub soak: Duration,
+    /// The shortest soak of this step and the earlier ones.
+    pub shortest_soak: Duration,
+    pub progress_deadline: Duration,
+    /// No period starts earlier: the step has begun, or this replica has become the leader.
+    pub observed_since: Timestamp,
+    /// When all agents that are still pending have failed.
+    pub timeout: Timestamp,
+    pub now: Timestamp,
+}
+
+pub(super) fn after(start: Timestamp, period: Duration) -> Timestamp {
+    start.checked_add(period).unwrap_or(Timestamp::MAX)
+}
+
+/// Returns how much longer than `soak` an agent must appear to be connected. An agent that polls does so until it has
+/// been silent for minutes. Without this wait in the first step, agents that the update has killed would pass all steps.
+pub(super) fn silence_period(agent: &AgentSummary, rollout: &RolloutStatus) -> Duration {
+    let polls = agent.connection.as_ref().is_some_and(|connection| connection.transport == AgentTransport::Http);
+    let is_first = polls && rollout.step_number() == 1 && Threshold::of(rollout) != Threshold::All;
+    let reason = agent.connected.as_ref().map(|connected| &*connected.reason);
+    if is_first || reason == Some(AgentReason::HeartbeatMissing.declaration().name) {
+        SILENCE_LIMIT
+    } else {
+        Duration::ZERO
+    }
+}
+
+impl StepCriteria<'_> {
+    pub(super) fn evaluate(&self, affected: &[AffectedAgent]) -> StepEvaluation {
+        let (mut all, threshold) = (StepEvaluation::default(), Threshold::of(self.rollout));
+        for member in affected {
+            all.counts.affected += 1;
+            let verdict = match &member.error {
+                Some(error) if self.rollout.step_number() == 0 && member.agent.is_connected() => {
+                    AgentVerdict::Failed(AgentReason::TemplateFailed.declaration().name, error)
+                }
+                _ if threshold.includes(member.position(self.rollout)) => {
+                    self.verdict(&member.agent, member.progress())
+                }
+                Some(_) | None => AgentVerdict::NotCounted,
+            };
+            match verdict {
+                AgentVerdict::NotCounted => continue,
+                AgentVerdict::Succeeded => all.counts.succeeded += 1,
+                AgentVerdict::Pending(until) => {
+                    all.counts.pending += 1;
+                    all.deadline = Some(all.deadline.map_or(until, |earliest| earliest.min(until)));
+                }
+                AgentVerdict::Failed(reason, message) => {
+                    all.counts.failed += 1;
+                    add_failure(&mut all.failures, &member.agent, reason, message);
+                }
+            }
+            all.counts.given += 1;
+        }
+        all
+    }
+
+    fn verdict<'a>(&self, agent: &'a AgentSummary, progress: &OfferProgress) -> AgentVerdict<'a> {
+        let offered = agent.revision.as_ref().filter(|revision| {
+            (&*revision.hash, &*revision.fleet_uid) == (self.update, self.fleet_uid)
+                && revision.epoch >= self.rollout.attempt
+        });
+        // In a fleet of short-lived agents, there is always a new one. It must not delay the rollout.
+        let is_new = agent.created > self.rollout.step_started_at.as_ref().map(|time| time.0);
+        let has_joined = agent.created > self.rollout.started_at.as_ref().map(|time| time.0);
+        let verdict = match offered {
+            Some(revision) => self.refusal(agent, revision).unwrap_or_else(|| self.progress(agent, revision, progress)),
+            None if agent.is_connected() => AgentVerdict::Pending(self.timeout),
+            None => AgentVerdict::NotCounted,
+        };
+        match verdict {
+            AgentVerdict::Pending(_) | AgentVerdict::Failed(..) if has_joined && agent.has_left() => {
+                AgentVerdict::NotCounted
+            }
+            AgentVerdict::Pending(_) if is_new => AgentVerdict::NotCounted,
+            AgentVerdict::Pending(_) if self.timeout <= self.now && *progress == OfferProgress::Connecting => {
+                AgentVerdict::Failed(DEADLINE_EXCEEDED, "the agent lacks its settings; see status.connectionSettings")
+            }
+            AgentVerdict::Pending(_) if self.timeout <= self.now => {
+                AgentVerdict::Failed(DEADLINE_EXCEEDED, "the agent did not stay connected and healthy with the update")
+            }
+            verdict => verdict,
+        }
+    }
+
+    fn refusal<'a>(&self, agent: &'a AgentSummary, revision: &RevisionSummary) -> Option<AgentVerdict<'a>> {
+        let OfferProgress::Refused(refusal) = &agent.progress else {
+            let crash_loop = AgentVerdict::Failed("CrashLoop", "the agent restarted twice within 10 minutes");
+            let is_recent = self.now.duration_since(revision.undisturbed_since) < RESTART_WINDOW;
+            return (is_recent && revision.restarts >= CRASH_LOOP_RESTARTS).then_some(crash_loop);
+        };
+        let failed = AgentVerdict::Failed(refusal.reason, &refusal.message);
+        // The agent's replica offers again what failed in an earlier attempt.
+        let is_old = refusal.at.zip(self.rollout.started_at.as_ref()).is_some_and(|(at, start)| at < start.0);
+        Some(if is_old { self.once(revision.undisturbed_since, self.progress_deadline, failed) } else { failed })
+    }
+
+    fn progress(
+        &self,
+        agent: &AgentSummary,
+        revision: &RevisionSummary,
+        progress: &OfferProgress,
+    ) -> AgentVerdict<'static> {
+        let health = agent.healthy.as_ref().filter(|_| !revision.was_unhealthy);
+        let is_unhealthy = health.is_some_and(|health| health.status == ConditionStatus::False);
+        let changes = [health, agent.config_applied.as_ref()].into_iter().flatten().map(|condition| condition.since);
+        let session = agent.connection.as_ref().map(|connection| connection.since);
+        let since = changes.chain(session).fold(revision.undisturbed_since, Timestamp::max);
+        let late = |since, why| self.once(since, self.progress_deadline, AgentVerdict::Failed(DEADLINE_EXCEEDED, why));
+        let silence = silence_period(agent, self.rollout);
+        if let Some(left) = agent.connected.as_ref().filter(|_| !agent.is_connected()).map(|it| it.since) {
+            let was_working = *progress == OfferProgress::Applied && !is_unhealthy;
+            let has_soaked = |soak: Duration| was_working && (soak.is_zero() || after(since, soak + silence) <= left);
+            let has_left_before = self.rollout.step_started_at.as_ref().is_some_and(|start| left < start.0);
+            return if has_left_before && has_soaked(self.shortest_soak) {
+                AgentVerdict::NotCounted
+            } else if has_soaked(self.soak) {
+                AgentVerdict::Succeeded
+            } else {
+                late(left, "the agent disconnected after it was offered the update")
+            };
+        }
+        match progress {
+            _ if is_unhealthy => late(since, "the agent is unhealthy; see its status.health"),
+            OfferProgress::Applied => self.once(since, self.soak + silence, AgentVerdict::Succeeded),
+            OfferProgress::Connecting => AgentVerdict::Pending(self.timeout),
+            // Old supervisors do not report content that they already have.
+            OfferProgress::Unanswered => {
+                self.once(since, self.progress_deadline.max(self.soak + silence), AgentVerdict::Succeeded)
+            }
+            OfferProgress::Applying | OfferProgress::Refused(_) => late(since, "the agent has not applied the update"),
+        }
+    }
+
+    /// Returns `verdict` once a state has lasted for `period`.
+    fn once<'a>(&self, since: Timestamp, period: Duration, verdict: AgentVerdict<'a>) -> AgentVerdict<'a> {
+        let end = after(since.max(self.observed_since), period);
+        if end <= self.now { verdict } else { AgentVerdict::Pending(end) }
+    }
+}

@@ -1,0 +1,76 @@
+//! Converts protocol values to their form in the status of an Agent, and back.
+
+use opamp::{InstanceUid, offers::OfferState, text::shorten};
+use opamp_operator_api::{
+    condition::DesiredCondition,
+    reasons::{AgentReason, agent_ready},
+};
+
+/// The maximum length of the message of `Ready` in bytes. It repeats the message of another condition; the limit is the
+/// length of the longest command, [`approval_command`].
+const READY_LIMIT: usize = 172;
+/// The maximum length in bytes of an error whose complete text is elsewhere in the status, mostly in a condition.
+pub(super) const SHORT_ERROR_LIMIT: usize = 96;
+
+/// Returns the text for `status.remoteConfig.status` and `status.connectionSettings.status`.
+#[must_use]
+pub fn format_state(state: OfferState) -> String {
+    match state {
+        OfferState::Unset => "Unset".into(),
+        OfferState::Applied => "Applied".into(),
+        OfferState::Applying => "Applying".into(),
+        OfferState::Failed => "Failed".into(),
+        OfferState::Unknown(number) => format!("Unknown{number}"),
+    }
+}
+
+/// Parses the output of [`format_state`]. Returns `None` for any text that this version never writes.
+#[must_use]
+pub fn parse_state(text: &str) -> Option<OfferState> {
+    let known = [OfferState::Unset, OfferState::Applied, OfferState::Applying, OfferState::Failed];
+    let unknown = || text.strip_prefix("Unknown")?.parse().ok().map(OfferState::Unknown);
+    known.into_iter().find(|state| format_state(*state) == text).or_else(unknown)
+}
+
+/// The condition message of a denied agent. It tells the user how to admit the agent again.
+pub const DENIED_MESSAGE: &str = "spec.access is Denied; set it to Approved to admit the agent";
+
+/// The condition message of a revoked agent. It tells the user how to let the agent enroll again; its old certificates
+/// stay revoked.
+pub const REVOKED_MESSAGE: &str = "spec.access is Revoked, here or in the Agent that the label opamp.dev/predecessor names; set it to Approved to \
+     let the agent enroll again";
+
+/// Returns the command that approves an agent, ready to paste. It is the condition message of an agent that waits for
+/// approval.
+#[must_use]
+pub fn approval_command(namespace: &str, uid: &InstanceUid) -> String {
+    format!(r#"kubectl -n {namespace} patch agent {uid} --type=merge -p '{{"spec":{{"access":"Approved"}}}}'"#)
+}
+
+/// Returns the conditions of an agent: `Ready`, then the conditions that it depends on.
+#[must_use]
+pub fn conditions(found: Vec<(AgentReason, String)>) -> Vec<DesiredCondition> {
+    let mut ready = agent_ready(&found);
+    ready.message = shorten(&ready.message, READY_LIMIT);
+    std::iter::once(ready).chain(found.into_iter().map(|(reason, message)| reason.condition_with(message))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offer_state_text_round_trips() {
+        for original in [
+            OfferState::Unset,
+            OfferState::Applied,
+            OfferState::Applying,
+            OfferState::Failed,
+            OfferState::Unknown(7),
+            OfferState::Unknown(-1),
+        ] {
+            assert_eq!(parse_state(&format_state(original)), Some(original));
+        }
+        assert_eq!(parse_state("applied"), None);
+    }
+}

@@ -1,0 +1,18 @@
+//! Builds the status of an Agent. This module does no I/O.
+//!
+//! The replica that serves an agent describes it as a [`view::AgentView`]. [`render`] turns the view into a status, with
+//! the help of [`conditions`] and [`offers`]. [`disconnected`] has the changes that the leader makes after the agent has
+//! left, and [`from_status`] reads back what a previous process knew.
+//!
+//! A new field of the status starts in `opamp_operator_api::agent::AgentStatus`, and gets its value in [`render`].
+
+pub mod commands;
+pub mod conditions;
+pub mod disconnected;
+pub mod encoding;
+pub mod from_status;
+pub mod labels;
+pub mod offers;
+pub mod render;
+pub mod texts;
+pub mod view;

@@ -1,0 +1,53 @@
+//! The part of an agent's status about its remote configuration.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use opamp::{
+    offers::{OfferKind, OfferReport, OfferState, OfferStatus},
+    reports::AgentRecord,
+    text::shorten,
+};
+use opamp_operator_api::agent::{AgentRemoteConfig, AgentStatus};
+
+use super::rules::{StatusRules, complete_error, failed_offer, read_failed_offer};
+use crate::agents::status::{
+    encoding::{self, SHORT_ERROR_LIMIT},
+    view::{AgentView, FleetOfferView},
+};
+
+pub(super) const RULES: StatusRules = StatusRules {
+    render: |view, record, status| status.remote_config = remote_config(view, record, status),
+    read_back: |status| {
+        let failed = read_failed_offer(status.remote_config.as_ref()?.failed.as_ref(), status);
+        Some(OfferStatus { report: read_report(status).map(Box::new), failed })
+    },
+    texts: &[],
+};
+
+fn remote_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus) -> Option<AgentRemoteConfig> {
+    let previous = previous.remote_config.clone().unwrap_or_default();
+    let offered = match view.fleet().map(|fleet| &fleet.offer) {
+        Some(FleetOfferView::Offer { remote_config, .. }) => remote_config.map(|hash| hash.to_string()),
+        // The agent keeps its configuration.
+        Some(FleetOfferView::NoRevision | FleetOfferView::NotRendered { .. }) | None => previous.offered,
+    };
+    let report = record.offers[OfferKind::RemoteConfig].report.as_deref();
+    let status = AgentRemoteConfig {
+        offered,
+        last_reported: report.filter(|report| !report.hash.is_empty()).map(|report| hex::encode(&report.hash)),
+        status: report.map(|report| encoding::format_state(report.state)),
+        error: report.map(|report| shorten(&report.error, SHORT_ERROR_LIMIT)).unwrap_or_default(),
+        since: report.map(|report| Time(report.since)),
+        failed: failed_offer(record.offers[OfferKind::RemoteConfig].failed.as_deref(), report, previous.failed),
+    };
+    (status != AgentRemoteConfig::default()).then_some(status)
+}
+
+fn read_report(status: &AgentStatus) -> Option<OfferReport> {
+    let reported = status.remote_config.as_ref()?;
+    Some(OfferReport {
+        hash: hex::decode(reported.last_reported.as_deref().unwrap_or_default()).ok()?.into(),
+        state: reported.status.as_deref().and_then(encoding::parse_state).unwrap_or(OfferState::Unset),
+        error: complete_error(&reported.error, status),
+        since: reported.since.as_ref()?.0,
+    })
+}

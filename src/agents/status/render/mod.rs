@@ -1,0 +1,236 @@
+//! Builds the status of an Agent from its view and its previous status.
+//!
+//! The object stays below 4 kB for all but a few agents: an error is complete in one condition and shortened elsewhere,
+//! lists end with the number of omitted entries, and conditions that are True have short messages. Attributes are
+//! stored completely, up to the limits that apply on receipt, because they select the fleet after a restart.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use opamp::{
+    messages::AgentCapabilities as Capability,
+    offers::OfferKind,
+    reports::{AgentRecord, AttributeMap, Attributes, Health},
+    text::shorten,
+};
+use opamp_operator_api::{
+    agent::{
+        AgentStatus, AttributesStatus, AvailableComponentsStatus, CollectorStatus, ConnectionStatus,
+        EffectiveConfigStatus, HealthStatus, Reoffer, SecretName, UnhealthyComponentStatus,
+    },
+    condition::{ConditionStatus, ConditionType, merge},
+    rollout::AssignedRevision,
+};
+use opamp_operator_core::rollout::offered_revision::AgentNews;
+
+use super::{
+    conditions::desired_conditions,
+    encoding::SHORT_ERROR_LIMIT,
+    offers::{connection_settings::certificate, status_rules},
+    view::{AgentView, EffectiveConfigTextView, EffectiveConfigView, LivenessView},
+};
+use crate::{
+    agents::{status::view::ConnectionSettingsView, writer::component_names::names_key},
+    kubernetes::leases::HolderIdentity,
+};
+
+/// The maximum length in bytes of a status word or a component path.
+const WORD_LIMIT: usize = 96;
+/// The maximum number of unhealthy components.
+const COMPONENTS_LIMIT: usize = 3;
+/// The maximum number of custom capabilities, including the entry that counts the omitted ones.
+const CUSTOM_CAPABILITIES_LIMIT: usize = 16;
+
+/// Values that the writer adds to a view.
+#[derive(Clone, Copy, Debug)]
+pub struct RenderContext<'a> {
+    /// The replica that claims the status.
+    pub owner: &'a HolderIdentity,
+    /// The epoch of the claim.
+    pub epoch: i64,
+    /// The `metadata.generation` of the object.
+    pub generation: i64,
+    /// The current time.
+    pub now: Timestamp,
+}
+
+/// Returns the status of an agent. If the agent can report a part but has not reported it to this process yet, the part
+/// keeps its previous value. So a restarted operator does not clear values that the agent will soon report again.
+#[must_use]
+pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'_>) -> AgentStatus {
+    let reports = |capability| view.record.capabilities.has(capability);
+    let mut record = view.record.clone();
+    if record.offers[OfferKind::RemoteConfig].report.is_none() && reports(Capability::ReportsRemoteConfig) {
+        // `ConfigApplied` compares this report with the current offer.
+        let known = (status_rules(OfferKind::RemoteConfig).read_back)(previous);
+        record.offers[OfferKind::RemoteConfig].report = known.and_then(|known| known.report);
+    }
+    let mut status = AgentStatus {
+        observed_generation: context.generation,
+        fleet: view.fleet().map(|fleet| fleet.name.clone()),
+        last_fleet: if view.fleet().is_some() { None } else { previous.fleet_or_last() },
+        connection: Some(connection(view, previous, context)),
+        revision: revision(view, previous, context.now),
+        attributes: record.description.as_ref().map(attributes).or_else(|| previous.attributes.clone()),
+        capabilities: record.capabilities.names(),
+        health: (record.health.as_ref().map(|reported| health(reported, &record)))
+            .or_else(|| previous.health.clone().filter(|_| reports(Capability::ReportsHealth))),
+        effective_config: effective_config(view, &record, previous),
+        certificate: certificate(view, previous, context.now),
+        available_components: available_components(&record, previous),
+        custom_capabilities: custom_capabilities(view, previous),
+        // The view comes from the cache, which may be older than the status.
+        reoffer: (view.reoffer_granted.max(previous.reoffer.as_ref().map(|last| last.requested_at.0)))
+            .map(|requested_at| Reoffer { requested_at: Time(requested_at) }),
+        conditions: conditions(view, &record, previous, context),
+        ..previous.clone()
+    };
+    for kind in OfferKind::ALL {
+        (status_rules(kind).render)(view, &record, &mut status);
+    }
+    status
+}
+
+fn connection(view: &AgentView, previous: &AgentStatus, context: RenderContext<'_>) -> ConnectionStatus {
+    let connection = &view.connection;
+    // A certificate names no pod, so the agent keeps the pod that has received the certificate.
+    let enrolled = previous.connection.as_ref().filter(|_| view.certificate.is_some());
+    ConnectionStatus {
+        transport: connection.transport,
+        replica: context.owner.replica.clone(),
+        incarnation: context.owner.incarnation.clone(),
+        epoch: context.epoch,
+        since: Time(connection.since),
+        method: connection.identity.method().into(),
+        identity: connection.identity.to_string(),
+        pod: connection.pod.clone().or_else(|| enrolled?.pod.clone()),
+        remote_address: connection.remote_address.to_string(),
+    }
+}
+
+/// Returns the revision that the fleet offers. If there is no offer, the status keeps the previous one.
+fn revision(view: &AgentView, previous: &AgentStatus, now: Timestamp) -> Option<AssignedRevision> {
+    let Some(offered) = view.fleet().and_then(|fleet| fleet.offer.revision()) else {
+        return previous.revision.clone();
+    };
+    let agent = AgentNews {
+        started_at: view.record.health.as_ref().and_then(|health| health.started_at),
+        has_all_settings: matches!(view.connection_settings, ConnectionSettingsView::Offered(_)),
+    };
+    Some(offered.to_status(previous, agent, now))
+}
+
+pub fn attributes(Attributes { identifying, non_identifying }: &Attributes) -> AttributesStatus {
+    AttributesStatus { identifying: identifying.to_map(), non_identifying: non_identifying.to_map() }
+}
+
+fn health(health: &Health, record: &AgentRecord) -> HealthStatus {
+    let left_out =
+        health.unhealthy_components.len().saturating_sub(COMPONENTS_LIMIT) + health.unhealthy_left_out as usize;
+    let collectors = record.collectors.iter().flat_map(|collectors| &collectors.health).cloned();
+    HealthStatus {
+        healthy: health.healthy,
+        status: shorten(&health.status, WORD_LIMIT),
+        started_at: health.started_at.map(Time),
+        last_error: shorten(&health.last_error, SHORT_ERROR_LIMIT),
+        attributes: short_values(health.attributes.as_ref()),
+        unhealthy_components: health
+            .unhealthy_components
+            .iter()
+            .take(COMPONENTS_LIMIT)
+            .map(|component| UnhealthyComponentStatus {
+                path: shorten(&component.path, WORD_LIMIT),
+                status: shorten(&component.status, WORD_LIMIT),
+                last_error: shorten(&component.last_error, SHORT_ERROR_LIMIT),
+                attributes: short_values(component.attributes.as_ref()),
+            })
+            .collect(),
+        unhealthy_left_out: (left_out > 0).then(|| count(left_out)),
+        collectors: collectors
+            .map(|it| CollectorStatus { name: it.name, healthy: it.healthy, status: it.status })
+            .collect(),
+    }
+}
+
+fn short_values(map: Option<&AttributeMap>) -> BTreeMap<String, String> {
+    map.into_iter().flat_map(AttributeMap::pairs).map(|(key, value)| (key.into(), shorten(value, WORD_LIMIT))).collect()
+}
+
+fn effective_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus) -> Option<EffectiveConfigStatus> {
+    let kept =
+        previous.effective_config.as_ref().filter(|_| record.capabilities.has(Capability::ReportsEffectiveConfig));
+    let reported = record
+        .effective_config
+        .as_ref()
+        .map(|config| (hex::encode(&config.hash), count(config.size), short_values(config.roles.as_ref())));
+    let (hash, size, roles) =
+        reported.or_else(|| kept.map(|config| (config.hash.clone(), config.size, config.roles.clone())))?;
+    let mut status = EffectiveConfigStatus { hash, size, roles, secret_ref: None, not_stored: None };
+    match &view.effective_config {
+        EffectiveConfigView::None => return None,
+        EffectiveConfigView::Hash => {}
+        EffectiveConfigView::Stored(EffectiveConfigTextView::Stored { secret }) => {
+            status.secret_ref = Some(SecretName { name: (**secret).into() });
+        }
+        EffectiveConfigView::Stored(EffectiveConfigTextView::NotStored(reason)) => status.not_stored = Some(*reason),
+        // The previous fleet's Secret is deleted with that fleet.
+        EffectiveConfigView::Stored(EffectiveConfigTextView::Unknown) => {
+            let is_same_fleet = previous.fleet.as_ref() == view.fleet().map(|fleet| &fleet.name);
+            let previous = previous.effective_config.clone();
+            return previous.filter(|previous| is_same_fleet && previous.hash == status.hash).or(Some(status));
+        }
+    }
+    Some(status)
+}
+
+fn available_components(record: &AgentRecord, previous: &AgentStatus) -> Option<AvailableComponentsStatus> {
+    let kept = previous
+        .available_components
+        .clone()
+        .filter(|_| record.capabilities.has(Capability::ReportsAvailableComponents));
+    let Some(components) = &record.available_components else { return kept };
+    let hash = hex::encode(&components.hash);
+    let names_key = components.names.as_deref().map(names_key).or_else(|| kept.filter(|it| it.hash == hash)?.names_key);
+    Some(AvailableComponentsStatus { hash, count: components.count.map(count), names_key })
+}
+
+fn conditions(
+    view: &AgentView,
+    record: &AgentRecord,
+    previous: &AgentStatus,
+    context: RenderContext<'_>,
+) -> Vec<Condition> {
+    let desired = desired_conditions(view, record, &previous.conditions);
+    let mut conditions = merge(&previous.conditions, desired, Some(context.generation), context.now);
+    // The agent may have disconnected long before this write, and the retention period starts at this time.
+    if let LivenessView::Disconnected { since, .. } = view.connection.liveness {
+        let connected = conditions.iter_mut().find(|condition| condition.type_ == ConditionType::Connected.as_str());
+        if let Some(connected) = connected.filter(|condition| condition.status == ConditionStatus::False.as_str()) {
+            connected.last_transition_time = Time(since);
+        }
+    }
+    conditions
+}
+
+/// Returns the custom capabilities. The last entry of a shortened list tells how many are omitted. So a list is never
+/// read back from the status into a record, but kept as it is until the agent has reported to this process.
+fn custom_capabilities(view: &AgentView, previous: &AgentStatus) -> Vec<String> {
+    let reported = &view.record.custom_capabilities;
+    if reported.is_empty() && view.record.description.is_none() {
+        return previous.custom_capabilities.clone();
+    }
+    let mut list: Vec<String> = reported.iter().map(|entry| shorten(entry, WORD_LIMIT)).collect();
+    if list.len() > CUSTOM_CAPABILITIES_LIMIT {
+        list.truncate(CUSTOM_CAPABILITIES_LIMIT - 1);
+        list.push(format!("… {} more", reported.len() - list.len()));
+    }
+    list
+}
+
+fn count(number: usize) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests;

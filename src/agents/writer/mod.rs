@@ -1,0 +1,252 @@
+//! The status writer: one task that schedules the writes of all Agent objects of this replica.
+//!
+//! [`queue`] decides which agent is next, and [`object_limit`] which agents get an object. [`mod@write`] sends the requests
+//! for one agent. [`acknowledged_agent`] is the writer's copy of an object, which saves a read before each write.
+
+mod acknowledged_agent;
+mod acknowledged_agents;
+mod backoff;
+pub mod component_names;
+pub mod metrics;
+pub mod object_limit;
+pub mod queue;
+#[cfg(test)]
+pub mod tests;
+mod write;
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use kube::Client;
+use opamp::InstanceUid;
+use opamp_operator_api::agent::AgentStatus;
+use opamp_server::now;
+use parking_lot::Mutex;
+use tokio::{
+    sync::Notify,
+    time::{MissedTickBehavior, interval, sleep, sleep_until},
+};
+
+use super::{
+    cache::AgentCache,
+    status::view::AgentView,
+    writer::{
+        acknowledged_agents::AcknowledgedAgents,
+        component_names::ComponentNames,
+        metrics::StatusWriterMetrics,
+        object_limit::{ObjectLimits, ObjectQuota},
+        queue::{Urgency, WriteQueue, WriteScope},
+        write::reconcile,
+    },
+};
+use crate::{
+    kubernetes::{ApiRequests, RateLimits, leases::HolderIdentity},
+    log_limiter::LogLimiter,
+};
+
+/// How often the metrics are updated and the state of inactive agents is removed.
+const HOUSEKEEPING: Duration = Duration::from_secs(1);
+/// How often a flush checks whether all changes are written.
+const FLUSH_CHECK: Duration = Duration::from_millis(20);
+
+/// The source of agent views. The writer's task calls these methods, so they must not block.
+pub trait AgentViews: Send + Sync + 'static {
+    /// Returns the current state of an agent. `None` if this replica has nothing to write about it; the writer then
+    /// drops its copy of the object. If the agent's view disappears for another reason than [`Self::status_finished`],
+    /// call [`StatusWriter::mark_changed`], or the writer keeps a few kilobytes.
+    fn view(&self, uid: &InstanceUid) -> Option<AgentView>;
+
+    /// Reports the status of an object that existed before the agent connected here. The writer reads the object once
+    /// before the first write, and again if another replica's session claims it before that. See
+    /// [`super::from_status::record_from_status`]. The writer then calls [`Self::view`] again, which returns `None` if
+    /// the object belongs to that session.
+    fn existing_status_found(&self, uid: &InstanceUid, namespace: &str, status: &AgentStatus);
+
+    /// Reports that another replica's session has claimed the agent from this session, with this status. The writer
+    /// writes nothing more for this session, which may be older than the one in the latest view. If this session is
+    /// still alive and began before the other one (see `by.connection.since`), give the view a new claim number and
+    /// call [`StatusWriter::mark_changed`].
+    fn superseded(&self, uid: &InstanceUid, claim_number: u64, by: &AgentStatus);
+
+    /// Reports that the end of this session is written, or that the agent never had an object. The agent may be
+    /// forgotten unless a newer session has begun. From now on, the leader owns the object.
+    fn status_finished(&self, uid: &InstanceUid, claim_number: u64);
+}
+
+/// The limits of a writer.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct WriterLimits {
+    /// The rate of writes.
+    pub budget: RateLimits,
+    /// The number of agents that are written at the same time, each over its own connection to the API server. The
+    /// default is 16.
+    pub in_flight: usize,
+    /// The number of objects.
+    pub objects: ObjectLimits,
+}
+
+impl Default for WriterLimits {
+    fn default() -> Self {
+        Self { budget: RateLimits::default(), in_flight: 16, objects: ObjectLimits::default() }
+    }
+}
+
+/// Writes the status of the agents that this replica serves. Clones share the same writer.
+#[derive(Clone)]
+pub struct StatusWriter {
+    shared: Arc<StatusWriterInner>,
+}
+
+/// The state that the writer shares with its clones and its writes.
+pub(super) struct StatusWriterInner {
+    /// Locked only for a look-up. It merges changes, so its length is limited by the number of agents.
+    queue: Mutex<WriteQueue>,
+    pub(super) requests: ApiRequests,
+    pub(super) quota: Mutex<ObjectQuota>,
+    max_in_flight: usize,
+    pub(super) owner: HolderIdentity,
+    pub(super) own_namespace: String,
+    pub(super) metrics: StatusWriterMetrics,
+    pub(super) log_limiter: LogLimiter<(), ()>,
+    pub(super) component_names: ComponentNames,
+    wake: Notify,
+}
+
+/// The state that all writes share.
+pub(super) struct WriterContext<'a> {
+    pub(super) writer: &'a StatusWriterInner,
+    pub(super) client: Client,
+    pub(super) cache: AgentCache,
+    pub(super) views: Arc<dyn AgentViews>,
+}
+
+impl StatusWriter {
+    /// Creates a writer. It accepts changes at once and writes them when [`Self::run`] is called.
+    #[must_use]
+    pub fn new(owner: HolderIdentity, own_namespace: &str, limits: WriterLimits, metrics: StatusWriterMetrics) -> Self {
+        Self {
+            shared: Arc::new(StatusWriterInner {
+                queue: Mutex::default(),
+                requests: ApiRequests::new(limits.budget),
+                quota: Mutex::new(ObjectQuota::new(limits.objects)),
+                max_in_flight: limits.in_flight,
+                owner,
+                own_namespace: own_namespace.into(),
+                metrics,
+                log_limiter: LogLimiter::default(),
+                component_names: ComponentNames::default(),
+                wake: Notify::new(),
+            }),
+        }
+    }
+
+    /// Schedules a write after a change of an agent. The writer requests the agent's view when the write is due. Never
+    /// blocks and never loses a change.
+    pub fn mark_changed(&self, uid: InstanceUid, urgency: Urgency) {
+        self.shared.queue.lock().touch(uid, urgency, now().instant);
+        self.shared.wake.notify_one();
+    }
+
+    /// Returns the write budget of this replica, for everything else that writes to the API server.
+    #[must_use]
+    pub fn requests(&self) -> ApiRequests {
+        self.shared.requests.clone()
+    }
+
+    /// Writes all pending changes as fast as the budget permits, without waiting for more changes. Call it before the
+    /// process exits. Returns the number of agents that are still pending: 0, or more if the deadline has passed.
+    pub async fn flush(&self, deadline: Instant) -> usize {
+        self.shared.queue.lock().begin_shutdown(now().instant);
+        self.shared.wake.notify_one();
+        while self.pending_writes() > 0 && now().instant < deadline {
+            sleep(FLUSH_CHECK).await;
+        }
+        self.pending_writes()
+    }
+
+    /// Returns the number of agents whose write is pending or in progress.
+    #[must_use]
+    pub fn pending_writes(&self) -> usize {
+        let queue = self.shared.queue.lock();
+        queue.waiting() + queue.in_flight()
+    }
+
+    /// Publishes the names of the agents' components until the future is dropped.
+    pub async fn publish_component_names(self, client: Client) {
+        self.shared.component_names.run(&client, &self.shared.requests).await;
+    }
+
+    /// Writes until the future is dropped. Call it once, with a client that does not retry. The first write waits until
+    /// `cache` is complete, because `cache` shows which objects exist.
+    pub async fn run(self, client: Client, cache: AgentCache, views: Arc<dyn AgentViews>) {
+        cache.synced().await;
+        let shared = &*self.shared;
+        let context = WriterContext { writer: shared, client, cache, views };
+        let mut acknowledged = AcknowledgedAgents::default();
+        let mut changes = context.cache.changes();
+        let mut writes = FuturesUnordered::new();
+        let mut housekeeping = interval(HOUSEKEEPING);
+        housekeeping.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let next = loop {
+                match shared.next(writes.len()) {
+                    Ok((uid, scope)) => writes.push(reconcile(&context, uid, scope, acknowledged.begin_write(uid))),
+                    Err(due) => break due.unwrap_or_else(|| now().instant + HOUSEKEEPING),
+                }
+            };
+            tokio::select! {
+                Some((uid, agent, result)) = writes.next(), if !writes.is_empty() => {
+                    shared.queue.lock().finish(uid, result, now().instant);
+                    if acknowledged.end_write(uid, agent, &context.cache) {
+                        self.mark_changed(uid, Urgency::Other);
+                    }
+                }
+                change = changes.recv() => {
+                    // An error means that events are missing, so any object may have changed.
+                    let uids = change.map_or_else(|_| acknowledged.uids(), |change| vec![change.uid]);
+                    for uid in uids {
+                        if acknowledged.handle_change(uid, &context.cache) {
+                            self.mark_changed(uid, Urgency::Other);
+                        }
+                    }
+                }
+                () = shared.wake.notified() => {}
+                () = sleep_until(next.into()) => {}
+                _ = housekeeping.tick() => shared.run_housekeeping(&context.cache),
+            }
+        }
+    }
+}
+
+impl StatusWriterInner {
+    /// Returns the next agent to write, if the budget and the limit of concurrent writes permit one. Otherwise returns
+    /// when to call again, if that depends only on the time.
+    fn next(&self, in_flight: usize) -> Result<(InstanceUid, WriteScope), Option<Instant>> {
+        let mut queue = self.queue.lock();
+        let max_in_flight = if self.requests.is_probing() { 1 } else { self.max_in_flight };
+        if in_flight >= max_in_flight || queue.waiting() == 0 {
+            return Err(None);
+        }
+        self.requests.try_acquire().map_err(Some)?;
+        queue.pop(now().instant).inspect_err(|_| self.requests.refund())
+    }
+
+    fn run_housekeeping(&self, cache: &AgentCache) {
+        let now = now().instant;
+        let (retries, rejected) = {
+            let mut quota = self.quota.lock();
+            quota.created(|uid| !cache.get(uid).is_empty());
+            (quota.retries(now), quota.rejected.len())
+        };
+        let mut queue = self.queue.lock();
+        queue.remove_inactive(now);
+        for uid in retries {
+            queue.touch(uid, Urgency::NewAgent, now);
+        }
+        self.metrics.set_counts(queue.waiting(), queue.in_flight(), rejected);
+        self.metrics.budget.set(self.requests.available_writes());
+    }
+}

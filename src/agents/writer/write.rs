@@ -1,0 +1,296 @@
+//! Writes one agent: reads its object if necessary, and writes what has changed.
+//!
+//! This is a loop of small steps: create, read, move, write. Each step requests the view again, so the writer always
+//! writes the latest state.
+
+use std::{
+    mem,
+    ops::ControlFlow::{self, Break, Continue},
+};
+
+use kube::{
+    Api,
+    api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions},
+};
+use opamp::{InstanceUid, shares::ShareUsage};
+use opamp_operator_api::{
+    FIELD_MANAGER,
+    agent::{Access, Agent},
+};
+use opamp_operator_core::merge_patch::difference;
+use opamp_server::now;
+use serde_json::{Value, json};
+use tracing::{debug, warn};
+
+use super::{
+    WriterContext,
+    acknowledged_agent::{AcknowledgedAgent, AcknowledgedState},
+    object_limit::ObjectUsage,
+    queue::{StatusWriteResult, WriteScope},
+};
+use crate::{
+    agents::status::{
+        commands::RequestedCommands,
+        labels::labels,
+        render::{RenderContext, render},
+        texts::changes_only_texts,
+        view::AgentView,
+    },
+    kubernetes::RequestError,
+};
+
+/// More steps than any normal sequence needs: read, conflict, read, move, write, and some more conflicts.
+const MAX_STEPS: usize = 12;
+
+type Result<T, E = RequestError> = std::result::Result<T, E>;
+
+/// Writes one agent. The caller has already taken the first write from the budget.
+pub(super) async fn reconcile(
+    context: &WriterContext<'_>,
+    uid: InstanceUid,
+    scope: WriteScope,
+    mut object: Box<AcknowledgedAgent>,
+) -> (InstanceUid, Box<AcknowledgedAgent>, StatusWriteResult) {
+    let result = StatusWriteResult::Unchanged;
+    let mut write = AgentWrite { context, uid, scope, object: &mut object, has_prepaid_token: true, result };
+    let result = write.steps().await;
+    // A read that the server was too busy for costs the token. Otherwise, it would be repeated at once.
+    if write.has_prepaid_token && result != StatusWriteResult::Postponed {
+        context.writer.requests.refund();
+    }
+    (uid, object, result)
+}
+
+/// The write of one agent.
+struct AgentWrite<'a> {
+    context: &'a WriterContext<'a>,
+    uid: InstanceUid,
+    scope: WriteScope,
+    object: &'a mut AcknowledgedAgent,
+    has_prepaid_token: bool,
+    result: StatusWriteResult,
+}
+
+impl AgentWrite<'_> {
+    async fn steps(&mut self) -> StatusWriteResult {
+        for _ in 0..MAX_STEPS {
+            match self.step().await {
+                Ok(Continue(())) => {}
+                Ok(Break(())) => return self.result,
+                Err(RequestError::Conflict) => self.object.mark_stale(),
+                Err(RequestError::NotFound) => self.object.state = AcknowledgedState::Deleted,
+                Err(failure) => return self.fail(&failure),
+            }
+        }
+        debug!(uid = %self.uid, "the Agent object keeps changing; retrying later");
+        StatusWriteResult::Failed
+    }
+
+    async fn step(&mut self) -> Result<ControlFlow<()>> {
+        let Some(view) = self.context.views.view(&self.uid) else {
+            self.forget();
+            return Ok(Break(()));
+        };
+        match self.object.state {
+            AcknowledgedState::Unknown | AcknowledgedState::Deleted => self.adopt_or_create(&view).await,
+            AcknowledgedState::Stale => self.read().await.map(Continue),
+            AcknowledgedState::Current if self.object.lost_claim() == Some(view.claim_number) => Ok(self.finish(&view)),
+            AcknowledgedState::Current if *self.object.namespace == *view.namespace => self.write(&view).await,
+            AcknowledgedState::Current => self.relocate(&view).await.map(Continue),
+        }
+    }
+
+    /// Adopts the object of an agent that is new to this process, or creates one. An existing object may know more than
+    /// the agent has reported so far. An interrupted move leaves two objects; the one with the latest claim knows the
+    /// most.
+    async fn adopt_or_create(&mut self, view: &AgentView) -> Result<ControlFlow<()>> {
+        let missing_in = (self.object.state == AcknowledgedState::Deleted).then_some(&*self.object.namespace);
+        let objects = self.context.cache.get(&self.uid);
+        let existing = objects
+            .iter()
+            .filter(|object| Some(&*object.namespace) != missing_in)
+            // Any user can create an object of this name in their own namespace. Until a session has claimed it, it
+            // says nothing about the agent.
+            .filter(|object| object.epoch() > 0 || *object.namespace == *view.namespace)
+            .max_by_key(|object| (object.epoch(), *object.namespace == *view.namespace));
+        if let Some(object) = existing {
+            *self.object = AcknowledgedAgent::unread(&object.namespace, self.object.highest_epoch());
+        } else if missing_in.is_some() && !view.is_connected() || !self.reserve_object(view) {
+            return Ok(self.finish(view));
+        } else {
+            match self.create(view).await.inspect_err(|_| self.context.writer.quota.lock().release(self.uid)) {
+                // A quota or policy may reject the object forever, and the session stays until the write ends.
+                Err(RequestError::Refused(_)) if !view.is_connected() => return Ok(self.finish(view)),
+                created => *self.object = created?,
+            }
+        }
+        Ok(Continue(()))
+    }
+
+    fn reserve_object(&self, view: &AgentView) -> bool {
+        let (cache, writer) = (&self.context.cache, &self.context.writer);
+        let client = view.connection.identity.client_key(view.connection.remote_address.ip());
+        let share = ShareUsage {
+            client: cache.counts_of_client(&client).agents,
+            namespace: cache.counts(&view.namespace).agents,
+        };
+        let unmatched = view.fleet().is_none().then(|| cache.counts(&writer.own_namespace).never_matched);
+        writer.quota.lock().reserve(self.uid, ObjectUsage { agents: cache.total(), unmatched, share })
+    }
+
+    /// Creates the object in the agent's namespace. If another replica was faster, the next step reads the object.
+    async fn create(&mut self, view: &AgentView) -> Result<AcknowledgedAgent> {
+        let namespace = &view.namespace;
+        let labels = labels(view).into_iter().filter_map(|(label, value)| Some((label.to_owned(), value?)));
+        let mut agent = DynamicObject::new(&self.uid.to_string(), &ApiResource::erase::<Agent>(&())).within(namespace);
+        agent.metadata.labels = Some(labels.collect());
+        agent.data = json!({"spec": {}});
+        let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
+        let mut created = AcknowledgedAgent::unread(namespace, self.object.highest_epoch());
+        match self.send_write("Create", self.api(namespace).create(&parameters, &agent)).await {
+            Err(RequestError::AlreadyExists) => {}
+            Err(RequestError::NotFound) => {
+                return Err(RequestError::Refused(format!("namespace {namespace} does not exist")));
+            }
+            stored => created.update(stored?, None),
+        }
+        Ok(created)
+    }
+
+    /// Reads the object, because it may differ from the acknowledged state.
+    async fn read(&mut self) -> Result<()> {
+        let (context, uid) = (self.context, &self.uid);
+        let stored = self.send("Get", self.api(&self.object.namespace).get(&uid.to_string())).await?;
+        let Some(status) = self.object.update_after_read(stored, &context.writer.owner) else { return Ok(()) };
+        if let Some(claim_number) = self.object.lost_claim() {
+            debug!(%uid, "another replica has claimed the agent");
+            context.writer.metrics.superseded.inc();
+            context.views.superseded(uid, claim_number, &status);
+        } else {
+            context.views.existing_status_found(uid, &self.object.namespace, &status);
+        }
+        Ok(())
+    }
+
+    /// Moves the object to another namespace. This step creates the new object, the next steps claim it and then delete
+    /// the old one.
+    async fn relocate(&mut self, view: &AgentView) -> Result<()> {
+        let new = self.create(view).await?;
+        // The leader deletes the objects of other unfinished moves.
+        self.object.replaced = None;
+        self.object.replaced = Some(Box::new(mem::replace(self.object, new)));
+        Ok(())
+    }
+
+    /// Writes the status and the labels that have changed, unless the change may wait. Each patch succeeds only if the
+    /// object still has the acknowledged `resourceVersion`.
+    async fn write(&mut self, view: &AgentView) -> Result<ControlFlow<()>> {
+        let (api, name) = (self.api(&view.namespace), self.uid.to_string());
+        let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
+        self.context.writer.component_names.add(view);
+        let wanted = self.wanted_status(view);
+        let current = self.object.status();
+        if let Some(status) = difference(&current, &wanted) {
+            if self.scope == WriteScope::SkipTextOnly && changes_only_texts(&status, &current, &wanted) {
+                self.result = StatusWriteResult::TextsDeferred;
+                return Ok(Break(()));
+            }
+            self.object.record_claim(view.claim_number);
+            let patch = json!({"metadata": {"resourceVersion": self.object.resource_version}, "status": status});
+            // Each tree has about 10 kB, and the heap keeps the peak of all concurrent writes.
+            drop((current, wanted, status));
+            let stored = self.send_write("Status", api.patch_status(&name, &parameters, &Patch::Merge(patch))).await?;
+            self.object.update(stored, view.record.description.as_ref());
+        }
+        let labels = self.object.changed_labels(labels(view));
+        if !labels.is_empty() {
+            let patch = json!({"metadata": {"resourceVersion": self.object.resource_version, "labels": labels}});
+            let stored = self.send_write("Labels", api.patch(&name, &parameters, &Patch::Merge(patch))).await?;
+            self.object.update(stored, view.record.description.as_ref());
+        }
+        if let Err(failure) = self.delete_replaced_object(&name).await {
+            debug!(uid = %self.uid, %failure, "cannot delete the previous Agent object; leaving it to the leader");
+        }
+        Ok(self.finish(view))
+    }
+
+    /// Returns the status to write. The commands come from the acknowledged spec, so the write fails if a user has
+    /// withdrawn a request since.
+    fn wanted_status(&self, view: &AgentView) -> Value {
+        let (epoch, generation) = (self.object.epoch_for(view.claim_number), self.object.generation);
+        let context = RenderContext { owner: &self.context.writer.owner, epoch, generation, now: now().wall };
+        let previous = self.object.previous();
+        let mut status = render(view, &previous, context);
+        let Some(spec) = &self.object.spec else { return json!(status) };
+        let commands = RequestedCommands { uid: self.uid, spec, now: context.now };
+        // The view may not show a denial yet. A denied agent would never get the command.
+        if !matches!(spec.access, Some(Access::Denied | Access::Revoked)) {
+            commands.grant(&mut status);
+        }
+        commands.set_condition(&mut status, &previous.conditions);
+        json!(status)
+    }
+
+    /// Deletes the object in the previous namespace, unless it was created again or a user has just denied or revoked
+    /// the agent there.
+    async fn delete_replaced_object(&mut self, name: &str) -> Result<()> {
+        let Some(replaced) = self.object.replaced.take() else { return Ok(()) };
+        let api = self.api(&replaced.namespace);
+        let DynamicObject { metadata, data, .. } = self.send("Get", api.get(name)).await?;
+        let access = &data["spec"]["access"];
+        if access.is_null() || *access == json!(Access::Approved) {
+            let preconditions = Preconditions {
+                uid: Some(replaced.object_uid.to_string()),
+                resource_version: metadata.resource_version,
+            };
+            self.send_write("Delete", api.delete(name, &DeleteParams::default().preconditions(preconditions))).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the write. If the agent is disconnected, the leader owns the object from now on, until the next claim.
+    fn finish(&mut self, view: &AgentView) -> ControlFlow<()> {
+        if !view.is_connected() {
+            self.forget();
+            self.context.views.status_finished(&self.uid, view.claim_number);
+        }
+        Break(())
+    }
+
+    fn forget(&mut self) {
+        self.object.state = AcknowledgedState::Unknown;
+        self.context.writer.quota.lock().release(self.uid);
+    }
+
+    fn api(&self, namespace: &str) -> Api<DynamicObject> {
+        Api::namespaced_with(self.context.client.clone(), namespace, &ApiResource::erase::<Agent>(&()))
+    }
+
+    async fn send_write<T>(&mut self, kind: &'static str, request: impl Future<Output = kube::Result<T>>) -> Result<T> {
+        if !mem::take(&mut self.has_prepaid_token) {
+            self.context.writer.requests.acquire().await;
+        }
+        self.send(kind, request).await.inspect(|_| self.result = StatusWriteResult::Written)
+    }
+
+    async fn send<T>(&self, kind: &'static str, request: impl Future<Output = kube::Result<T>>) -> Result<T> {
+        let result = self.context.writer.requests.send(request).await;
+        self.context.writer.metrics.count_request(kind, &result);
+        result
+    }
+
+    fn fail(&mut self, failure: &RequestError) -> StatusWriteResult {
+        if let RequestError::Throttled { .. } = failure {
+            return StatusWriteResult::Postponed;
+        }
+        // The server may have processed the request.
+        self.object.mark_stale();
+        if let RequestError::Unreachable(_) = failure {
+            return StatusWriteResult::Postponed;
+        }
+        if let Some(count) = self.context.writer.log_limiter.record((), &(), now().instant) {
+            warn!(uid = %self.uid, %failure, count, "cannot write Agent; retrying");
+        }
+        StatusWriteResult::Failed
+    }
+}
