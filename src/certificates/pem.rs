@@ -1,6 +1,6 @@
 //! Reads and writes certificates in PEM.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use pem::{EncodeConfig, LineEnding, Pem, encode_config};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 
 /// Maximum number of certificates in a text. A chain or a CA bundle has a handful.
@@ -47,13 +47,7 @@ pub fn write_certificates<'a>(certificates: impl IntoIterator<Item = &'a Certifi
 
 /// Returns a PEM block with lines of 64 characters (RFC 7468 §2).
 pub fn write_block(label: &str, der: &[u8]) -> String {
-    let mut text = format!("-----BEGIN {label}-----\n");
-    // 48 bytes are encoded as 64 characters.
-    for line in der.chunks(48) {
-        text.push_str(&STANDARD.encode(line));
-        text.push('\n');
-    }
-    text + "-----END " + label + "-----\n"
+    encode_config(&Pem::new(label, der), EncodeConfig::new().set_line_ending(LineEnding::LF))
 }
 
 #[cfg(test)]

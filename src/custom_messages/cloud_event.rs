@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::{BodyExt as _, Limited};
-use hyper::body::Incoming;
+use hyper::body::Body;
 use opamp::{InstanceUid, messages::CustomMessage};
 use opamp_operator_core::fleets::FleetEntry;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
+use tower::BoxError;
 
 pub const TYPE: &str = "ce-type";
 pub const SUBJECT: &str = "ce-subject";
@@ -44,6 +45,6 @@ pub fn attribute(headers: &HeaderMap, name: &str) -> Option<String> {
 }
 
 /// Returns a body, unless it is incomplete or too large.
-pub async fn read_data(body: Incoming) -> Option<Bytes> {
+pub async fn read_data(body: impl Body<Error: Into<BoxError>>) -> Option<Bytes> {
     Some(Limited::new(body, DATA_LIMIT).collect().await.ok()?.to_bytes())
 }

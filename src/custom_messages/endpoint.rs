@@ -2,10 +2,13 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body_util::Full;
-use hyper::body::Incoming;
+use axum::{
+    Router,
+    extract::{ConnectInfo, Path, Request, State},
+    response::{IntoResponse as _, Response},
+    routing::post,
+};
+use http::{StatusCode, header};
 use opamp::{InstanceUid, messages::CustomMessage, session::custom::CustomMessageError};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use tokio::time::timeout;
@@ -22,6 +25,9 @@ use crate::{
 
 /// Timeout of a whole request: the reviews, the body, and the answer of another replica.
 const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Maximum length of the name of a namespace.
+const NAMESPACE_BYTES: usize = 63;
 
 /// Why the operator does not accept a message.
 #[derive(Debug, thiserror::Error)]
@@ -78,25 +84,47 @@ pub struct MessageEndpoint {
 }
 
 impl MessageEndpoint {
-    pub async fn answer(&self, request: Request<Incoming>, remote: SocketAddr) -> Response<Full<Bytes>> {
-        let result = timeout(TIMEOUT, self.submit(request, remote)).await.unwrap_or(Err(SubmissionError::Timeout));
-        result.unwrap_or_else(|error| self.respond(error.status(), &error.to_string()))
+    /// Returns the route of the endpoint.
+    pub fn router(self: Arc<Self>) -> Router {
+        let not_found = async |State(endpoint): State<Arc<Self>>| endpoint.reject(&SubmissionError::Route);
+        Router::new()
+            .route("/v1/agents/{namespace}/{uid}/custom-messages", post(Self::answer).fallback(not_found))
+            .fallback(not_found)
+            .with_state(self)
+    }
+
+    async fn answer(
+        State(endpoint): State<Arc<Self>>,
+        Path((namespace, uid)): Path<(String, String)>,
+        ConnectInfo(remote): ConnectInfo<SocketAddr>,
+        request: Request,
+    ) -> Response {
+        let result = timeout(TIMEOUT, endpoint.submit(&namespace, &uid, request, remote)).await;
+        result.unwrap_or(Err(SubmissionError::Timeout)).unwrap_or_else(|error| endpoint.reject(&error))
     }
 
     async fn submit(
         &self,
-        request: Request<Incoming>,
+        namespace: &str,
+        uid: &str,
+        request: Request,
         remote: SocketAddr,
-    ) -> Result<Response<Full<Bytes>>, SubmissionError> {
+    ) -> Result<Response, SubmissionError> {
+        let uid = InstanceUid::from_name(uid).ok_or(SubmissionError::Route)?;
+        if namespace.len() > NAMESPACE_BYTES {
+            return Err(SubmissionError::Route);
+        }
         let (head, body) = request.into_parts();
-        let agent = parse_path(head.uri.path()).filter(|_| head.method == Method::POST);
-        let (namespace, uid) = agent.ok_or(SubmissionError::Route)?;
         let user = self.authorizer.authorize(&head.headers, remote, namespace, uid).await?;
         let attribute = |name| cloud_event::attribute(&head.headers, name).ok_or(SubmissionError::Attributes);
         let (capability, r#type) = (attribute(cloud_event::SUBJECT)?, attribute(cloud_event::TYPE)?);
         let data = cloud_event::read_data(body).await.ok_or(SubmissionError::Body)?;
-        if let Some(replica) = self.other_replica(namespace, uid).filter(|_| !head.headers.contains_key(FORWARDED)) {
-            return self.replicas.forward(&replica, &head, data).await.map_err(SubmissionError::Replica);
+        // A message is forwarded at most once, so that two replicas with outdated caches cannot pass it back and forth.
+        if !head.headers.contains_key(FORWARDED)
+            && let Some(replica) = self.other_replica(namespace, uid)
+        {
+            let response = self.replicas.forward(&replica, &head, data).await.map_err(SubmissionError::Replica)?;
+            return Ok(response.into_response());
         }
         self.agents.send(&user, namespace, uid, CustomMessage { capability: capability.clone(), r#type, data })?;
         tracing::info!(user, namespace, %uid, capability, "accepted a custom message");
@@ -110,23 +138,18 @@ impl MessageEndpoint {
         Some(object.connection.as_ref()?.replica.to_string()).filter(|replica| *replica != self.replica)
     }
 
-    fn respond(&self, (status, reason): (StatusCode, &'static str), message: &str) -> Response<Full<Bytes>> {
-        self.outcomes.get_or_create(&[("outcome", reason)]).inc();
-        let body = serde_json::json!({"reason": reason, "message": message});
-        let mut response = Response::new(Full::from(format!("{body}\n")));
-        *response.status_mut() = status;
-        let mut set = |name, value| _ = response.headers_mut().insert(name, HeaderValue::from_static(value));
-        set(header::CONTENT_TYPE, "application/json");
-        match status {
-            StatusCode::UNAUTHORIZED => set(header::WWW_AUTHENTICATE, "Bearer"),
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => set(header::RETRY_AFTER, "5"),
-            _ => {}
-        }
-        response
+    fn reject(&self, error: &SubmissionError) -> Response {
+        self.respond(error.status(), &error.to_string())
     }
-}
 
-fn parse_path(path: &str) -> Option<(&str, InstanceUid)> {
-    let (namespace, uid) = path.strip_prefix("/v1/agents/")?.strip_suffix("/custom-messages")?.split_once('/')?;
-    (1..=63).contains(&namespace.len()).then_some((namespace, InstanceUid::from_name(uid)?))
+    fn respond(&self, (status, reason): (StatusCode, &'static str), message: &str) -> Response {
+        self.outcomes.get_or_create(&[("outcome", reason)]).inc();
+        let advice = match status {
+            StatusCode::UNAUTHORIZED => Some([(header::WWW_AUTHENTICATE, "Bearer")]),
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => Some([(header::RETRY_AFTER, "5")]),
+            _ => None,
+        };
+        let body = serde_json::json!({"reason": reason, "message": message});
+        (status, advice, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
+    }
 }

@@ -1,47 +1,23 @@
 //! The admin server: `/healthz`, `/readyz`, `/metrics` and `/crl` on a separate port.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    convert::Infallible,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
-use futures::{FutureExt as _, future::ready};
-use http::{HeaderValue, Method, Request, StatusCode, header};
-use http_body_util::Full;
-use hyper::{
-    Response,
-    body::{Body, Incoming},
-    server::conn::http1,
-    service::service_fn,
+use axum::{
+    Router,
+    extract::State,
+    response::{IntoResponse as _, Response},
+    routing::get,
 };
-use hyper_util::rt::{TokioIo, TokioTimer};
+use http::{StatusCode, header::CONTENT_TYPE};
 use parking_lot::RwLock;
 use prometheus_client::{encoding::text::encode, registry::Registry};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    task::AbortHandle,
-    time::sleep,
-};
+use tokio::net::TcpListener;
 
-/// Maximum number of open connections: probes and a few scrapers. Each further connection closes the oldest one.
-/// Otherwise a client with many open connections could make the probes fail, and Kubernetes would restart the operator.
+use super::http_server::HttpServer;
+
+/// Maximum number of open connections: probes and a few scrapers.
 const CONNECTIONS: usize = 64;
-
-/// Timeout for an idle connection and for the head of a request. Covers the usual intervals of probes and scrapes; a
-/// longer timeout would only keep unused connections.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// Pause after an accept error.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// The content type of short texts.
-const PLAIN: &str = "text/plain; charset=utf-8";
-
-type AdminResponse = Response<Full<bytes::Bytes>>;
 
 /// What is still missing before the operator is ready. Clones share the same state.
 #[derive(Clone, Debug, Default)]
@@ -59,12 +35,8 @@ impl Readiness {
         self.0.write().remove(what);
     }
 
-    fn page(&self) -> (StatusCode, &'static str, String) {
-        let missing: Vec<_> = self.0.read().iter().copied().collect();
-        if missing.is_empty() {
-            return (StatusCode::OK, PLAIN, "ready\n".into());
-        }
-        (StatusCode::SERVICE_UNAVAILABLE, PLAIN, format!("not ready, missing: {}\n", missing.join(", ")))
+    fn missing(&self) -> Vec<&'static str> {
+        self.0.read().iter().copied().collect()
     }
 }
 
@@ -82,91 +54,57 @@ pub struct AdminPages {
 pub async fn start(address: SocketAddr, pages: AdminPages) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let local = listener.local_addr()?;
-    let pages = Arc::new(pages);
-    let answer = move |request: Request<()>| ready(answer(request.method(), request.uri().path(), &pages));
-    tokio::spawn(accept(listener, CONNECTIONS, move |stream| serve(stream, answer.clone())));
+    tokio::spawn(HttpServer { router: router(pages), tls: None, max_connections: CONNECTIONS }.serve(listener));
     Ok(local)
 }
 
-/// Serves at most `limit` connections. Each further one closes the oldest of the address that has the most.
-pub async fn accept<F>(listener: TcpListener, limit: usize, serve: impl Fn(TcpStream) -> F)
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let mut open: VecDeque<(IpAddr, AbortHandle)> = VecDeque::new();
-    loop {
-        match listener.accept().await {
-            Ok((stream, remote)) => {
-                open.retain(|(_, connection)| !connection.is_finished());
-                if open.len() >= limit
-                    && let Some((_, oldest)) = oldest_of_busiest(&open).and_then(|index| open.remove(index))
-                {
-                    oldest.abort();
-                }
-                open.push_back((remote.ip(), tokio::spawn(serve(stream)).abort_handle()));
-            }
-            Err(error) => {
-                tracing::warn!(%error, port = listener.local_addr().ok().map(|it| it.port()), "cannot accept a connection");
-                sleep(ACCEPT_RETRY_DELAY).await;
-            }
-        }
-    }
-}
-
-fn oldest_of_busiest<T>(open: &VecDeque<(IpAddr, T)>) -> Option<usize> {
-    (0..open.len()).rev().max_by_key(|index| open.iter().filter(|(address, _)| *address == open[*index].0).count())
-}
-
-/// Answers the requests of one connection. Ignores their bodies.
-pub async fn serve<F, B>(stream: TcpStream, answer: impl Fn(Request<()>) -> F)
-where
-    F: Future<Output = Response<B>>,
-    B: Body<Error = Infallible> + 'static,
-{
-    // A small event must not wait for the acknowledgement of the previous one. A failure only costs time.
-    let _ = stream.set_nodelay(true);
-    let service = service_fn(move |request: Request<Incoming>| answer(request.map(drop)).never_error());
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
-        .serve_connection(TokioIo::new(stream), service);
-    if let Err(error) = connection.await {
-        tracing::debug!(%error, "a connection to the admin port or the page failed");
-    }
-}
-
-fn answer(method: &Method, path: &str, pages: &AdminPages) -> AdminResponse {
-    let (status, content_type, text) = match path {
-        _ if method != Method::GET && method != Method::HEAD => {
-            (StatusCode::METHOD_NOT_ALLOWED, PLAIN, "use GET\n".into())
-        }
+fn router(pages: AdminPages) -> Router {
+    Router::new()
         // A response proves that the runtime is running.
-        "/healthz" => (StatusCode::OK, PLAIN, "ok\n".into()),
-        "/readyz" => pages.readiness.page(),
-        "/metrics" => {
-            let mut text = String::new();
-            match encode(&mut text, &pages.registry) {
-                Ok(()) => (StatusCode::OK, "application/openmetrics-text; version=1.0.0; charset=utf-8", text),
-                Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, PLAIN, "cannot encode the metrics\n".into()),
-            }
+        .route("/healthz", get("ok\n"))
+        .route("/readyz", get(readiness))
+        .route("/metrics", get(metrics))
+        .route("/crl", get(revocations))
+        .method_not_allowed_fallback((StatusCode::METHOD_NOT_ALLOWED, "use GET\n"))
+        .fallback((StatusCode::NOT_FOUND, "not found; available paths: /healthz, /readyz, /metrics, /crl\n"))
+        .with_state(Arc::new(pages))
+}
+
+async fn readiness(State(pages): State<Arc<AdminPages>>) -> (StatusCode, String) {
+    let missing = pages.readiness.missing();
+    if missing.is_empty() {
+        return (StatusCode::OK, "ready\n".into());
+    }
+    (StatusCode::SERVICE_UNAVAILABLE, format!("not ready, missing: {}\n", missing.join(", ")))
+}
+
+async fn metrics(State(pages): State<Arc<AdminPages>>) -> Response {
+    let mut text = String::new();
+    match encode(&mut text, &pages.registry) {
+        Ok(()) => {
+            ([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text).into_response()
         }
-        // RFC 2585 §4.2, but in PEM, which users and proxies can read.
-        "/crl" => match (pages.revocations)() {
-            Some(list) => (StatusCode::OK, "application/x-pem-file", list),
-            None => (StatusCode::NOT_FOUND, PLAIN, "no revocation list has been published yet\n".into()),
-        },
-        _ => (StatusCode::NOT_FOUND, PLAIN, "not found; available paths: /healthz, /readyz, /metrics, /crl\n".into()),
-    };
-    let mut reply = Response::new(Full::from(text));
-    *reply.status_mut() = status;
-    reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    reply
+        Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "cannot encode the metrics\n").into_response(),
+    }
+}
+
+/// Like RFC 2585 §4.2, but in PEM, which users and proxies can read.
+async fn revocations(State(pages): State<Arc<AdminPages>>) -> Response {
+    match (pages.revocations)() {
+        Some(list) => ([(CONTENT_TYPE, "application/x-pem-file")], list).into_response(),
+        None => (StatusCode::NOT_FOUND, "no revocation list has been published yet\n").into_response(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use prometheus_client::metrics::gauge::ConstGauge;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpStream,
+    };
 
     use super::*;
 
@@ -187,12 +125,6 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(5), stream.read_to_string(&mut response)).await.unwrap().unwrap();
         assert!(response.starts_with(&format!("HTTP/1.1 {status} ")) && response.ends_with(end), "{response}");
         response
-    }
-
-    #[test]
-    fn address_with_the_most_connections_loses_its_oldest() {
-        let open = VecDeque::from([1_u8, 2, 3, 2].map(|host| (IpAddr::from([10, 0, 0, host]), ())));
-        assert_eq!(oldest_of_busiest(&open), Some(1));
     }
 
     #[tokio::test]

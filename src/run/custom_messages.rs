@@ -1,22 +1,15 @@
 //! Connects custom messages to the bridge, and serves the port for clients that send them.
 
-use std::{convert::Infallible, env, sync::Arc, time::Duration};
+use std::{env, sync::Arc};
 
 use anyhow::Context as _;
-use hyper::{server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
 use kube::Api;
 use opamp::session::OneTimeMessage;
 use opamp_server::{ListenerTls, ServerCertificate};
 use prometheus_client::{metrics::family::Family, registry::Registry};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    time::timeout,
-};
-use tokio_rustls::TlsAcceptor;
-use tokio_util::either::Either;
+use tokio::net::TcpListener;
 
-use super::{ServingParts, admin, settings::OperatorSettings};
+use super::{ServingParts, http_server::HttpServer, settings::OperatorSettings};
 use crate::{
     authentication::senders::SenderAuthorizer,
     custom_messages::{
@@ -30,11 +23,6 @@ use crate::{
 
 /// Maximum number of open connections. Each may hold a body of 1 MiB after its client is authorized.
 const CONNECTIONS: usize = 128;
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for an idle connection. Most clients close theirs after 90 s, so they never use one that is closing.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum size of the head of a request in bytes.
-const HEAD_LIMIT: usize = 32 << 10;
 
 /// Starts both directions. They run until the process ends. Returns the annotation for this replica's Lease.
 pub(super) async fn start(
@@ -84,24 +72,6 @@ pub(super) async fn start(
         let own = env::var("POD_IP").ok().and_then(|own| own.parse().ok());
         address.set_ip(own.context("set POD_IP or --messages-listen to an address that other replicas can reach")?);
     }
-    tokio::spawn(admin::accept(listener, CONNECTIONS, move |stream| serve(stream, tls.clone(), Arc::clone(&endpoint))));
+    tokio::spawn(HttpServer { router: endpoint.router(), tls, max_connections: CONNECTIONS }.serve(listener));
     Ok(Some((ADDRESS_ANNOTATION.into(), address.to_string())))
-}
-
-async fn serve(stream: TcpStream, tls: Option<ListenerTls>, endpoint: Arc<MessageEndpoint>) {
-    let connection = async {
-        let remote = stream.peer_addr()?;
-        stream.set_nodelay(true)?;
-        let stream = match tls.map(|tls| TlsAcceptor::from(tls.config(remote))) {
-            Some(tls) => Either::Left(timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??),
-            None => Either::Right(stream),
-        };
-        let service = service_fn(|request| async { Ok::<_, Infallible>(endpoint.answer(request, remote).await) });
-        let mut http = http1::Builder::new();
-        http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_LIMIT);
-        http.serve_connection(TokioIo::new(stream), service).await.map_err(anyhow::Error::new)
-    };
-    if let Err(error) = connection.await {
-        tracing::debug!(%error, "a connection to the port for custom messages failed");
-    }
 }

@@ -3,6 +3,7 @@
 mod admin;
 mod crd_check;
 mod custom_messages;
+mod http_server;
 mod listener_certificate;
 mod memory;
 mod settings;

@@ -5,7 +5,7 @@ use std::{net::Ipv4Addr, sync::Arc};
 use anyhow::Context as _;
 use tokio::net::TcpListener;
 
-use super::{admin, settings::OperatorSettings};
+use super::{http_server::HttpServer, settings::OperatorSettings};
 use crate::{
     agents::cache::AgentCache,
     fleet_cache::FleetCache,
@@ -30,7 +30,6 @@ pub(super) async fn start(
     let server = Arc::new(UiServer { feed: OverviewFeed::default(), fleet_cache, client, requests, ages });
     let shared = Arc::clone(&server);
     tokio::spawn(async move { shared.feed.run(agents, &shared.fleet_cache).await });
-    let answer = move |request| Arc::clone(&server).answer(request);
-    tokio::spawn(admin::accept(listener, CONNECTIONS, move |stream| admin::serve(stream, answer.clone())));
+    tokio::spawn(HttpServer { router: server.router(), tls: None, max_connections: CONNECTIONS }.serve(listener));
     Ok(())
 }

@@ -11,6 +11,9 @@ use tokio::{
 use super::overview::Overview;
 use crate::{agents::cache::AgentCache, fleet_cache::FleetCache};
 
+/// Knows which overview a viewer has seen.
+pub(super) type Subscription = watch::Receiver<Option<Arc<Overview>>>;
+
 /// Changes within this period reach viewers as one.
 const MERGE_PERIOD: Duration = Duration::from_millis(250);
 
@@ -47,14 +50,14 @@ impl OverviewFeed {
         }
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<Option<Arc<Overview>>> {
+    pub(super) fn subscribe(&self) -> Subscription {
         let mut viewer = self.latest.subscribe();
         viewer.mark_changed();
         viewer
     }
 
     /// Waits for an overview that this viewer has not seen.
-    pub(super) async fn next(&self, viewer: &mut watch::Receiver<Option<Arc<Overview>>>) -> Arc<Overview> {
+    pub(super) async fn next(&self, viewer: &mut Subscription) -> Arc<Overview> {
         loop {
             // This cannot fail, because `self` owns the sender.
             let _ = viewer.changed().await;

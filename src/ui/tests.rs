@@ -231,7 +231,8 @@ async fn only_opening_an_agent_reads_from_the_api_server() {
     tokio::spawn(async move { shared.feed.run(AgentCache::with_agents([applied(1)]), &shared.fleet_cache).await });
     for (path, expected) in [("/events", vec![]), ("/agent", vec![Method::GET])] {
         let request = Request::get(format!("{path}?find=host&agent=shop/01900000-0000-7000-8000-000000000001"));
-        let mut response = Arc::clone(&server).answer(request.header("host", "localhost").body(()).unwrap()).await;
+        let request = request.header("host", "localhost").body(axum::body::Body::empty()).unwrap();
+        let mut response = tower::ServiceExt::oneshot(Arc::clone(&server).router(), request).await.unwrap();
         assert!(format!("{:?}", response.frame().await).contains("host-1"));
         assert_eq!(requests.try_iter().collect::<Vec<_>>(), expected);
     }

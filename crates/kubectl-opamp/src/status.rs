@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
+use anstyle::Style;
 use anyhow::Result;
-use clap::builder::styling::Style;
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use kube::ResourceExt as _;

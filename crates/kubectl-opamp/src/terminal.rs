@@ -5,7 +5,9 @@ use std::{
     io::{self, IsTerminal as _, Write as _},
 };
 
-use clap::builder::styling::{AnsiColor, Style};
+use anstream::{AutoStream, ColorChoice};
+use anstyle::{AnsiColor, Style};
+use unicode_width::UnicodeWidthStr as _;
 
 pub(crate) const PLAIN: Style = Style::new();
 pub(crate) const BOLD: Style = Style::new().bold();
@@ -39,7 +41,7 @@ impl Page {
 
     /// Uses one write, so that a live view does not flicker.
     fn print_after(&self, cursor_movement: &str) -> io::Result<()> {
-        let colors = is_interactive() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        let colors = AutoStream::choice(&io::stdout()) != ColorChoice::Never;
         let text = if colors { format!("{cursor_movement}{self:#}") } else { format!("{cursor_movement}{self}") };
         io::stdout().write_all(text.as_bytes())
     }
@@ -59,7 +61,7 @@ impl Page {
     }
 
     fn rows(&self, width: usize) -> usize {
-        self.0.iter().map(|(_, line)| line.chars().count().div_ceil(width).max(1)).sum()
+        self.0.iter().map(|(_, line)| line.width().div_ceil(width).max(1)).sum()
     }
 }
 
@@ -120,9 +122,10 @@ pub(crate) fn report(error: &anyhow::Error) {
 pub(crate) fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> Vec<String> {
     let rows: Vec<_> = [header.map(escape)].into_iter().chain(rows.map(|row| row.map(|cell| escape(&cell)))).collect();
     let widths: [usize; N] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default());
+        std::array::from_fn(|column| rows.iter().map(|row| row[column].width()).max().unwrap_or_default());
     let align = |row: &[String; N]| {
-        let cells: Vec<_> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
+        let cells: Vec<_> =
+            row.iter().zip(widths).map(|(cell, width)| cell.clone() + &" ".repeat(width - cell.width())).collect();
         cells.join("   ").trim_end().to_owned()
     };
     rows.iter().map(align).collect()
@@ -150,6 +153,13 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn columns_stay_aligned_after_wide_characters() {
+        // Each of these two characters takes two columns of a terminal.
+        let rows = [["東京".into(), "up".into()], ["Paris".into(), "down".into()]];
+        assert_eq!(table(["HOST", "STATE"], rows.into_iter()), ["HOST    STATE", "東京    up", "Paris   down"]);
+    }
 
     #[test]
     fn text_cannot_move_the_cursor_or_begin_a_line() {

@@ -20,6 +20,7 @@ use crate::{
 pub const SINCE: &str = "2026-11-29T12:00:00Z";
 
 /// Returns a fleet that selects every anonymous agent and has no revision.
+#[must_use]
 pub fn fleet(namespace: &str, name: &str) -> FleetEntry {
     FleetEntry {
         namespace: namespace.into(),
@@ -38,6 +39,7 @@ pub fn fleet(namespace: &str, name: &str) -> FleetEntry {
 }
 
 /// Returns a connected, healthy member of the fleet `edge` in `telemetry` that has applied revision `77aa0e1944`.
+#[must_use]
 pub fn member(number: u32) -> Value {
     let condition = |type_: &str, reason: &str| json!({"type": type_, "status": "True", "reason": reason, "message": "", "lastTransitionTime": SINCE});
     json!({
@@ -55,6 +57,7 @@ pub fn member(number: u32) -> Value {
 }
 
 /// Changes the condition with this index in the status of a [`member`].
+#[must_use]
 pub fn with(mut member: Value, condition: usize, status: &str, reason: &str) -> Value {
     let condition = &mut member["status"]["conditions"][condition];
     condition["status"] = status.into();
@@ -76,6 +79,7 @@ pub fn summaries(agents: impl IntoIterator<Item = Value>) -> Vec<Arc<AgentSummar
 pub const UID: &str = "01900000-0000-7000-8000-000000000001";
 
 /// Returns an Agent with this status, as the watch reads it.
+#[must_use]
 pub fn observed(name: &str, namespace: &str, status: &Value) -> ObservedAgent {
     serde_json::from_value(json!({
         "apiVersion": "opamp.dev/v1alpha1",

@@ -2,22 +2,26 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use tokio::time::{timeout, timeout_at};
+use tokio::{
+    io::BufReader,
+    time::{timeout, timeout_at},
+};
 
 use super::{
     clock::now,
     connection_limiter::{Slot, Unauthenticated},
-    http::{self, Router},
+    http::{self, HttpConnection},
     listener_state::ListenerState,
     metrics::{GaugeGuard, TlsOutcome},
     peer::{Peer, Protection},
     proxies::{CertificateHeader, ProxyProtocol, read_address},
-    stream::{Stream, linger, read_some},
+    stream::{Stream, first_byte, linger, peekable, with_write_timeout},
     tls::{FailedTlsHandshake, ListenerTls, TlsConnection, perform_handshake},
 };
 
 /// Serves a connection until it ends, is evicted, or becomes a WebSocket, which gets a separate task.
-pub async fn serve<S: Stream>(stream: S, remote: SocketAddr, slot: Slot, shared: Arc<ListenerState>) {
+pub async fn serve<S: Stream>(socket: S, remote: SocketAddr, slot: Slot, shared: Arc<ListenerState>) {
+    let stream = with_write_timeout(socket, shared.limits.write_timeout);
     let slot = Arc::new(slot);
     tokio::select! {
         biased;
@@ -34,7 +38,7 @@ async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, 
     let certificate_header = shared.proxies.certificate_header_from(remote.ip());
     let Some(tls) = &shared.tls else {
         let peer = Peer { address, protection: Protection::Plain, certificates: None };
-        return http::serve(stream, Router::new(shared, peer, certificate_header, slot, None)).await;
+        return http::serve(stream, HttpConnection::new(shared, peer, certificate_header, slot, None)).await;
     };
     let Some((stream, unauthenticated)) = accept_tls(stream, address, tls, &slot, &shared).await else { return };
     let certificates = match certificate_header {
@@ -43,7 +47,8 @@ async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, 
         CertificateHeader::Trusted => None,
     };
     let peer = Peer { address, protection: Protection::Tls, certificates };
-    http::serve(stream, Router::new(shared, peer, certificate_header, slot, Some(unauthenticated))).await;
+    let tls = Some((unauthenticated, stream.buffers()));
+    http::serve(stream, HttpConnection::new(shared, peer, certificate_header, slot, tls)).await;
 }
 
 /// Returns the client's address, or `None` if a required PROXY header is missing or invalid.
@@ -66,15 +71,16 @@ async fn read_client_address<S: Stream>(
 
 /// Performs the TLS handshake within its time limit. The connection counts as unauthenticated from its first byte.
 async fn accept_tls<S: Stream>(
-    mut stream: S,
+    stream: S,
     address: SocketAddr,
     tls: &ListenerTls,
     slot: &Slot,
     shared: &ListenerState,
-) -> Option<(TlsConnection<S>, Unauthenticated)> {
+) -> Option<(TlsConnection<BufReader<S>>, Unauthenticated)> {
     let _open = GaugeGuard::new(&shared.metrics.tls_handshakes_open);
     let deadline = (now().instant + shared.limits.tls_timeout).into();
-    let Ok(first) = timeout_at(deadline, read_some(&mut stream)).await else {
+    let mut stream = peekable(stream);
+    let Ok(first) = timeout_at(deadline, first_byte(&mut stream)).await else {
         record_tls_failure(TlsOutcome::TooSlow, address, shared);
         return None;
     };

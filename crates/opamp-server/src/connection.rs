@@ -3,12 +3,13 @@
 use std::{
     any::Any,
     fmt,
+    future::poll_fn,
     net::{IpAddr, SocketAddr},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    task::Waker,
+    task::Poll,
 };
 
 use futures::task::AtomicWaker;
@@ -104,19 +105,24 @@ impl Connection {
         self.task.wake();
     }
 
-    /// Makes the next signal wake the task of the connection. Call it before checking for signals.
-    pub(super) fn register(&self, task: &Waker) {
-        self.task.register(task);
+    /// Waits until a call to [`Self::wake`], [`Self::ping`] or [`Self::close`] is pending.
+    pub(super) async fn signalled(&self) {
+        poll_fn(|context| {
+            self.task.register(context.waker());
+            let is_signalled =
+                self.wake.load(Ordering::Acquire) || self.ping.load(Ordering::Acquire) || self.close_reason().is_some();
+            if is_signalled { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 
-    /// Returns whether a call to [`Self::wake`], [`Self::ping`] or [`Self::close`] is pending.
-    pub(super) fn is_signalled(&self) -> bool {
-        self.is_woken() || self.ping.load(Ordering::Acquire) || self.close_reason().is_some()
-    }
-
-    /// Returns whether a call to [`Self::wake`] is pending.
-    pub(super) fn is_woken(&self) -> bool {
-        self.wake.load(Ordering::Acquire)
+    /// Waits for a call to [`Self::close`].
+    pub(super) async fn closed(&self) -> CloseReason {
+        poll_fn(|context| {
+            self.task.register(context.waker());
+            self.close_reason().map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
     }
 
     /// Returns whether [`Self::wake`] was called since the last check. The server uses this method, and so do tests

@@ -2,25 +2,31 @@
 
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "a fuzz target reports a bug with a panic")]
 
-use std::io::{Cursor, Read as _};
+use std::io::{self, Cursor, Read as _};
 
 use bytes::Bytes;
 use flate2::read::MultiGzDecoder;
-use futures::executor::block_on;
+use futures::{StreamExt as _, executor::block_on, stream};
 use http::{HeaderName, HeaderValue, Request};
 use opamp::{
     memory::{MemoryAccount, MemoryBudget},
     shares::ShareKey,
 };
+use tokio::io::{join, sink};
+use tokio_tungstenite::{
+    WebSocketStream,
+    tungstenite::{
+        Message,
+        protocol::{Role, WebSocketConfig},
+    },
+};
+use tokio_util::io::StreamReader;
 
 use crate::{
     http::compression,
     message_buffer::MessageBuffer,
     proxies::{CertificateHeader, read_address, take_certificates},
-    websocket::{
-        decoder::{Decoder, Event, WebSocketDecodeError, read_short_message},
-        handshake,
-    },
+    websocket::socket::Socket,
 };
 
 /// The size limit of a message. It is small, so that short inputs reach it.
@@ -30,31 +36,35 @@ fn memory() -> MemoryAccount {
     MemoryBudget::new(2 << 20).account(ShareKey::default())
 }
 
-/// Decodes WebSocket frames. The result must not depend on how the network splits the bytes, or on the fast path.
+/// Reads WebSocket frames, and shrinks the socket whenever it allows that. However the network splits the bytes, the
+/// messages must be those that tungstenite alone reads, up to the first error.
 pub fn websocket(input: &[u8]) {
-    let events = decode_frames(input, usize::MAX);
-    for size in [1, 7] {
-        assert_eq!(decode_frames(input, size), events);
-    }
-    assert!(!events.iter().any(|event| matches!(event, Ok(Event::Binary(message)) if message.len() > LIMIT)));
-    if let Some(message) = read_short_message(input, &mut [0; 125]) {
-        assert_eq!(events, [Ok(Event::Binary(Bytes::copy_from_slice(message)))]);
+    let config = WebSocketConfig::default().max_message_size(Some(LIMIT)).max_frame_size(Some(LIMIT));
+    let expected: Vec<_> = block_on(async {
+        let stream = WebSocketStream::from_raw_socket(join(input, sink()), Role::Server, Some(config)).await;
+        stream.filter_map(async |message| message.ok()).collect().await
+    });
+    assert_eq!(block_on(read_messages(input, 1)), expected);
+    // The socket rejects a whole read if it contains a frame that is too large.
+    for size in [7, usize::MAX] {
+        assert!(expected.starts_with(&block_on(read_messages(input, size))));
     }
 }
 
-/// Returns the events up to the first error.
-fn decode_frames(input: &[u8], chunk_size: usize) -> Vec<Result<Event, WebSocketDecodeError>> {
-    let (mut decoder, mut events) = (Decoder::new(LIMIT, &memory()), Vec::new());
-    for mut chunk in input.chunks(chunk_size) {
-        while let Some(event) = decoder.decode(&mut chunk).transpose() {
-            events.push(event.clone());
-            if event.is_err() {
-                return events;
-            }
+/// Returns the messages up to the first error.
+async fn read_messages(input: &[u8], chunk_size: usize) -> Vec<Message> {
+    let chunks: Vec<_> =
+        input.chunks(chunk_size).map(|chunk| Ok::<_, io::Error>(Bytes::copy_from_slice(chunk))).collect();
+    let stream = join(StreamReader::new(stream::iter(chunks)), sink());
+    let mut socket = Socket::new(stream, Vec::new(), LIMIT, memory().empty()).await.unwrap();
+    let mut messages = Vec::new();
+    while let Ok(received) = socket.receive().await {
+        messages.extend(received.message);
+        if socket.can_shrink() {
+            socket = socket.shrink().await;
         }
-        assert!(chunk.is_empty());
     }
-    events
+    messages
 }
 
 /// Decompresses a body. The result must be that of flate2's reader, unless it exceeds the limit.
@@ -74,9 +84,7 @@ pub fn http_headers(input: &[u8]) {
     };
     request.headers.extend(String::from_utf8_lossy(input).lines().filter_map(header));
     let _ = (compression::of_request(&request.headers), compression::of_response(&request.headers));
-    if let Ok(key) = handshake::accept(&request) {
-        assert_eq!(key.len(), 28, "SHA-1 in base64");
-    }
+
     for trust in [CertificateHeader::Ignored, CertificateHeader::Trusted] {
         let mut headers = request.headers.clone();
         let certificates = take_certificates(&mut headers, trust);

@@ -80,14 +80,15 @@ pub struct Limits {
 impl Limits {
     /// The most that a connection needs before it is authenticated: the state of TLS, an incomplete record, and the
     /// buffers for the head of a request.
-    pub const UNAUTHENTICATED_BYTES: usize = 56 << 10;
+    pub const UNAUTHENTICATED_BYTES: usize = 64 << 10;
 }
 
-/// What a client pays for an idle connection: its task, the state of TLS, and a short message.
-pub const IDLE_CONNECTION_BYTES: usize = 8 << 10;
+/// What a client pays for an idle WebSocket: its task, the state of TLS, and the buffers for short messages.
+pub const WEBSOCKET_BYTES: usize = 12 << 10;
 
-/// What a client pays for a connection during a request, besides the body: the buffers of hyper and TLS.
-pub const REQUEST_BYTES: usize = 40 << 10;
+/// What a client pays for any other connection, besides the body of a request: its task, the buffers of hyper, and the
+/// state of TLS.
+pub const HTTP_CONNECTION_BYTES: usize = 40 << 10;
 
 impl Default for Limits {
     fn default() -> Self {

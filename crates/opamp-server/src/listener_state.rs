@@ -40,8 +40,7 @@ pub struct ListenerState {
     pub limits: Limits,
     /// The rate of the messages of one connection.
     pub message_rate: Rate,
-    /// The URL path that serves OpAMP, without a trailing slash.
-    pub path: String,
+    pub router: axum::Router,
     pub tls: Option<ListenerTls>,
     pub proxies: Proxies,
     pub agents: Arc<dyn Agents>,
@@ -62,7 +61,7 @@ impl ListenerState {
     pub fn new(endpoint: Endpoint, limits: Limits, agents: Arc<dyn Agents>, metrics: ListenerMetrics) -> Self {
         let Endpoint { address: _, path, tls, proxies } = endpoint;
         Self {
-            path: path.trim_end_matches('/').to_owned(),
+            router: crate::http::router(&path),
             message_rate: Rate::per_second(limits.messages_per_second, limits.message_burst),
             tls,
             proxies,

@@ -41,11 +41,7 @@ impl MessageBuffer {
 
     /// Appends bytes.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
-        self.append_with(bytes.len(), |stored| stored.extend_from_slice(bytes))
-    }
-
-    /// Appends `more` bytes. `write` must write exactly this number.
-    pub fn append_with(&mut self, more: usize, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), StoreError> {
+        let more = bytes.len();
         if more > self.limit - self.len() {
             return Err(StoreError::TooLarge(self.limit));
         }
@@ -57,7 +53,7 @@ impl MessageBuffer {
             self.reservation.resize_in_transit(capacity.saturating_sub(FREE_BYTES))?;
             self.bytes.reserve_exact(capacity - self.len());
         }
-        write(&mut self.bytes);
+        self.bytes.extend_from_slice(bytes);
         Ok(())
     }
 

@@ -43,7 +43,7 @@ pub struct ListenerMetrics {
     pub messages_sent: Count<ConnectionTransport>,
     /// Bytes received: all bytes of WebSockets, and the bodies of HTTP requests before decompression.
     pub bytes_received: Count<ConnectionTransport>,
-    /// Bytes sent: all bytes of WebSockets, and the bodies of HTTP responses.
+    /// Bytes sent: the OpAMP messages on WebSockets, and the bodies of HTTP responses.
     pub bytes_sent: Count<ConnectionTransport>,
     /// Protocol violations, by row of the conformance matrix.
     pub violations: Count<&'static str>,

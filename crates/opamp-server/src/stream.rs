@@ -1,57 +1,52 @@
 //! The byte stream of a connection.
 
-use std::{
-    future::poll_fn,
-    mem::MaybeUninit,
-    pin::Pin,
-    task::{Poll, ready},
-    time::Duration,
-};
+use std::{pin::Pin, time::Duration};
 
-use bytes::Bytes;
-use opamp::memory::MemoryAccount;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf},
-    net::TcpStream,
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader, copy_buf, sink},
     time::timeout,
 };
+use tokio_io_timeout::TimeoutWriter;
 
-/// Size of [`read_some`]: most requests and most TLS `ClientHello` messages fit.
-const READ_BYTES: usize = 2 << 10;
+/// How many bytes a closing connection reads and discards at a time.
+const LINGER_BYTES: usize = 2 << 10;
 
 /// A TCP connection, or a stream on top of one.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
-    /// Makes a client pay for the bytes that the stream holds while it waits for the peer. The stream fails if the
-    /// client cannot pay. A stream without buffers does nothing.
-    fn charge_to(&mut self, _account: &MemoryAccount) {}
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for S {}
+
+/// A socket whose writes fail with [`std::io::ErrorKind::TimedOut`] if the peer reads nothing for too long.
+pub type TimedSocket<S> = Pin<Box<TimeoutWriter<S>>>;
+
+/// Limits the time that each write to a socket may wait. This covers all protocols on top of it.
+pub fn with_write_timeout<S: AsyncWrite>(socket: S, limit: Duration) -> TimedSocket<S> {
+    let mut socket = TimeoutWriter::new(socket);
+    socket.set_timeout(Some(limit));
+    Box::pin(socket)
 }
 
-impl Stream for TcpStream {}
+/// Returns a stream for [`first_byte`]. Longer reads bypass its buffer.
+pub fn peekable<S: Stream>(stream: S) -> BufReader<S> {
+    BufReader::with_capacity(1, stream)
+}
 
-#[cfg(test)]
-impl Stream for tokio::io::DuplexStream {}
-
-/// Waits for the next bytes. Returns no bytes if the peer has closed the connection. A silent connection needs no
-/// buffer.
-pub async fn read_some<S: Stream>(stream: &mut S) -> Bytes {
-    poll_fn(|context| {
-        let mut storage = [const { MaybeUninit::uninit() }; READ_BYTES];
-        let mut buffer = ReadBuf::uninit(&mut storage);
-        let read = ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer));
-        Poll::Ready(read.map_or_else(|_| Bytes::new(), |()| Bytes::copy_from_slice(buffer.filled())))
-    })
-    .await
+/// Waits for the next byte, and leaves it in the stream. Returns `None` if the connection has ended.
+///
+/// hyper and rustls allocate their buffers at once. A silent connection waits here instead, and needs none.
+pub async fn first_byte<S: Stream>(stream: &mut BufReader<S>) -> Option<u8> {
+    stream.fill_buf().await.ok()?.first().copied()
 }
 
 /// Closes a stream gracefully: shuts down the write side, then reads until the peer has closed its side, too.
 ///
 /// If a socket is dropped with unread input, the kernel resets the connection. The peer may then lose the last
 /// response. The peer has `limit` to close its side.
-pub async fn linger<S: Stream>(stream: &mut S, limit: Duration) {
+pub async fn linger<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, limit: Duration) {
     let close = async {
-        if stream.shutdown().await.is_ok() {
-            while !read_some(stream).await.is_empty() {}
-        }
+        stream.shutdown().await?;
+        copy_buf(&mut BufReader::with_capacity(LINGER_BYTES, stream), &mut sink()).await
     };
+    // The connection ends either way.
     let _ = timeout(limit, close).await;
 }

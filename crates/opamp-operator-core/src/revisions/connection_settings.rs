@@ -132,6 +132,7 @@ pub struct RevisionHeader {
 
 impl RevisionHeader {
     /// Returns the credential that the header refers to.
+    #[must_use]
     pub fn credential_use(&self) -> Option<CredentialUse<'_>> {
         match &self.value {
             HeaderValue::Literal(_) => None,

@@ -5,6 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use opamp_operator_api::agent_fleet::{AgentFleetSpec, AgentFleetStatus, RevisionOutcome, RevisionRecord};
 
 /// Returns the form of a hash that `currentRevision` and `updateRevision` contain.
+#[must_use]
 pub fn short(hash: &str) -> &str {
     hash.get(..10).unwrap_or(hash)
 }

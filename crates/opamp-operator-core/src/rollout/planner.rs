@@ -46,6 +46,7 @@ pub struct RolloutInputs<'a> {
     pub affected: Option<&'a [AffectedAgent]>,
     /// Whether the current revision can no longer be loaded, because a user has deleted its Secret.
     pub is_current_lost: bool,
+    /// When this replica became the leader.
     pub leading_since: Timestamp,
 }
 
@@ -56,6 +57,7 @@ pub struct RolloutPlan {
     pub status: AgentFleetStatus,
     /// What the rollout has achieved, or what it is waiting for.
     pub reason: FleetReason,
+    /// The events to publish.
     pub events: Vec<Transition>,
     /// When the verdict of an agent changes by itself.
     pub deadline: Option<Timestamp>,

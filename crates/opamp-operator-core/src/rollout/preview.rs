@@ -22,6 +22,7 @@ pub struct StepPreview {
 }
 
 /// Returns the steps of an attempt that has just started. Returns none if it must wait for agents.
+#[must_use]
 pub fn preview(
     strategy: &RolloutStrategy,
     mut rollout: RolloutStatus,

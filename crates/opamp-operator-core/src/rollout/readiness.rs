@@ -12,6 +12,7 @@ use opamp_operator_api::{
 use crate::revisions::compile::CompilationResult;
 
 /// Returns the message for the reason that the planner has chosen.
+#[must_use]
 pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatus) -> String {
     let (rollout, update) = (status.rollout.clone().unwrap_or_default(), status.update_revision.as_deref());
     let revision = format!("revision {}", status.with_commit(update.unwrap_or_default()));

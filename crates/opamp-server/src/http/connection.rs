@@ -1,33 +1,40 @@
 //! Serves one connection with hyper.
 
 use std::{
-    convert::Infallible,
+    error::Error as _,
     future::poll_fn,
-    io::{IoSlice, Result},
-    ops::ControlFlow,
+    io,
     pin::{Pin, pin},
     sync::Arc,
-    task::{Context, Poll},
+    task::Poll,
+    time::Instant,
 };
 
-use bytes::Bytes;
 use futures::FutureExt as _;
-use hyper::{server::conn::http1, service::service_fn};
+use http::Request;
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::sleep_until,
+use opamp::{
+    memory::{MemoryAccount, Reservation},
+    time::TokenBucket,
 };
+use parking_lot::Mutex;
+use tokio::time::{sleep_until, timeout};
+use tokio_util::io::InspectReader;
+use tower::ServiceExt as _;
 
-use super::{
-    router::Router,
-    upgrade::{Handshake, serve_handshake},
-};
 use crate::{
     clock::now,
     connection::ConnectionTransport,
+    connection_limiter::{Slot, Unauthenticated},
+    limits::HTTP_CONNECTION_BYTES,
+    listener_state::ListenerState,
+    message_buffer::StoreError,
     peer::Peer,
-    stream::{Stream, linger, read_some},
+    proxies::CertificateHeader,
+    stream::{Stream, first_byte, linger, peekable},
+    tls::TlsBuffers,
+    websocket::{self, Admission},
 };
 
 /// Maximum size of the head of a request, and hyper's buffer size for bodies: several times the largest common token,
@@ -37,177 +44,209 @@ const HEAD_BYTES: usize = 16 << 10;
 /// Maximum number of headers in a request. Browsers and proxies send about thirty.
 const HEADERS: usize = 64;
 
-/// Serves a connection until it ends or becomes a WebSocket, which gets a separate task.
-pub async fn serve<S: Stream>(mut stream: S, router: Router) {
-    let outcome = drive(&mut stream, &router).await;
-    let Router { shared, slot, peer: Peer { address: remote, .. }, progress, .. } = router;
-    // It also covers a closing connection whose client is unknown.
-    let _unauthenticated = progress.into_inner().unauthenticated;
-    match outcome {
-        HttpConnectionOutcome::Handshake { handshake, early } => {
-            shared.tasks.spawn(serve_handshake(stream, early, handshake, slot, Arc::clone(&shared)));
-        }
-        HttpConnectionOutcome::TimedOut => {
-            shared.metrics.timeouts.inc();
-            tracing::debug!(%remote, "an HTTP connection timed out");
-        }
-        HttpConnectionOutcome::Done(result) => {
-            if let Err(error) = result {
-                tracing::debug!(%remote, %error, "an HTTP connection failed");
-            }
-            linger(&mut stream, shared.limits.close_timeout).await;
-        }
-    }
+/// What the requests of one connection share. Each request has it as an extension.
+pub struct HttpConnection {
+    pub shared: Arc<ListenerState>,
+    /// The peer as the connection identifies it.
+    pub peer: Peer,
+    pub certificate_header: CertificateHeader,
+    pub slot: Arc<Slot>,
+    /// `None` without TLS.
+    tls_buffers: Option<Arc<TlsBuffers>>,
+    state: Mutex<ConnectionState>,
 }
 
-fn builder() -> http1::Builder {
-    let mut builder = http1::Builder::new();
-    builder
-        // hyper's timeout does not distinguish an idle connection from an incomplete request.
-        .header_read_timeout(None)
-        .max_buf_size(HEAD_BYTES)
-        .max_headers(HEADERS)
-        // A client may close its write side and still wait for the response.
-        .half_close(true);
-    builder
+struct ConnectionState {
+    phase: Phase,
+    payer: Payer,
+    messages: TokenBucket,
+    /// Set once a request may open a WebSocket.
+    admission: Option<Admission>,
 }
 
-/// How the work of hyper on a connection ended.
-enum HttpConnectionOutcome {
-    Done(hyper::Result<()>),
-    /// `early` are the bytes that the peer sent directly after its request.
-    Handshake {
-        handshake: Box<Handshake>,
-        early: Vec<u8>,
-    },
+/// What the connection waits for. hyper's own timeout does not distinguish the first two.
+#[derive(Clone, Copy)]
+enum Phase {
+    /// The next request must begin before this time.
+    Idle(Instant),
+    /// The head of the request must be complete before this time.
+    Head(Instant),
+    /// A handler has the request. Handlers have their own timeouts.
+    Handling,
+}
+
+/// Who answers for the buffers of the connection.
+enum Payer {
+    /// No byte has arrived, so there are no buffers.
+    Nobody,
+    /// The client is not known yet. The server limits the number of such connections.
+    Server { _place: Unauthenticated },
+    /// The client of the last request.
+    Client { _reservation: Reservation },
+}
+
+/// How the work of hyper on a connection has ended.
+enum HttpEnd {
+    /// hyper has sent its last response, which may open a WebSocket.
+    Done,
+    Failed(hyper::Error),
     TimedOut,
 }
 
-/// Serves requests until the connection ends, times out or requests a WebSocket.
-///
-/// hyper allocates 16 kB of buffers at once, so the connection waits for each request without hyper.
-async fn drive<S: Stream>(stream: &mut S, router: &Router) -> HttpConnectionOutcome {
-    let shared = &router.shared;
+impl HttpConnection {
+    /// Creates the state of a new connection. After a TLS handshake, it already counts as unauthenticated.
+    pub fn new(
+        shared: Arc<ListenerState>,
+        peer: Peer,
+        certificate_header: CertificateHeader,
+        slot: Arc<Slot>,
+        tls: Option<(Unauthenticated, Arc<TlsBuffers>)>,
+    ) -> Arc<Self> {
+        let (unauthenticated, tls_buffers) = tls.unzip();
+        let state = ConnectionState {
+            phase: Phase::Head(now().instant + shared.limits.head_timeout),
+            payer: unauthenticated.map_or(Payer::Nobody, |place| Payer::Server { _place: place }),
+            messages: TokenBucket::default(),
+            admission: None,
+        };
+        Arc::new(Self { shared, peer, certificate_header, slot, tls_buffers, state: Mutex::new(state) })
+    }
+
+    /// Makes the client of a request pay for the connection.
+    pub fn charge_to(&self, account: &MemoryAccount) -> Result<(), StoreError> {
+        if let Some(buffers) = &self.tls_buffers {
+            buffers.charge_to(account);
+        }
+        let reservation = account.reserve_in_transit(HTTP_CONNECTION_BYTES)?;
+        self.state.lock().payer = Payer::Client { _reservation: reservation };
+        Ok(())
+    }
+
+    /// Counts messages towards the rate of the connection. Returns until when the connection exceeds the rate.
+    pub fn count_messages(&self, messages: u32) -> Option<Instant> {
+        self.state.lock().messages.take(messages, self.shared.message_rate, now().instant)
+    }
+
+    /// Stops the timeouts of the connection, because a handler has the request.
+    pub fn begin_request(&self) {
+        self.state.lock().phase = Phase::Handling;
+    }
+
+    /// Starts the wait for the next request.
+    pub fn end_request(&self) {
+        self.state.lock().phase = Phase::Idle(now().instant + self.shared.limits.keep_alive);
+    }
+
+    /// Makes the connection a WebSocket after the current response.
+    pub fn upgrade(&self, admission: Admission) {
+        self.state.lock().admission = Some(admission);
+    }
+
+    fn bytes_arrived(&self) {
+        let mut state = self.state.lock();
+        if let Phase::Idle(_) = state.phase {
+            state.phase = Phase::Head(now().instant + self.shared.limits.head_timeout);
+        }
+    }
+
+    fn count_as_unauthenticated(&self) {
+        let mut state = self.state.lock();
+        if let Payer::Nobody = state.payer {
+            state.payer = Payer::Server { _place: self.shared.limiter.unauthenticated(&self.slot) };
+        }
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        match self.state.lock().phase {
+            Phase::Idle(deadline) | Phase::Head(deadline) => Some(deadline),
+            Phase::Handling => None,
+        }
+    }
+
+    fn record_timeout(&self) {
+        self.shared.metrics.timeouts.inc();
+        tracing::debug!(remote = %self.peer.address, "an HTTP connection timed out");
+    }
+}
+
+/// Serves a connection until it ends or becomes a WebSocket, which gets a separate task.
+pub async fn serve<S: Stream>(stream: S, connection: Arc<HttpConnection>) {
+    let shared = &connection.shared;
     let _open = shared.metrics.count_connection(ConnectionTransport::Http);
-    let mut first = Bytes::new();
-    loop {
-        let deadline =
-            *router.progress.lock().deadline.get_or_insert_with(|| now().instant + shared.limits.head_timeout);
-        if first.is_empty() {
-            first = tokio::select! {
-                biased;
-                first = read_some(stream) => first,
-                () = shared.drain.started() => Bytes::new(),
-                () = sleep_until(deadline.into()) => return HttpConnectionOutcome::TimedOut,
-            };
+    let mut stream = peekable(stream);
+    let first = tokio::select! {
+        biased;
+        first = timeout(shared.limits.head_timeout, first_byte(&mut stream)) => first,
+        () = shared.drain.started() => return,
+    };
+    let first = match first {
+        Ok(Some(first)) => first,
+        Ok(None) => return,
+        Err(_) => return connection.record_timeout(),
+    };
+    connection.count_as_unauthenticated();
+
+    // Boxed, because a silent connection would otherwise have the memory for it, too.
+    let (end, early) = Box::pin(run_hyper(&mut stream, first, &connection)).await;
+    match end {
+        HttpEnd::TimedOut => return connection.record_timeout(),
+        HttpEnd::Failed(error) => {
+            tracing::debug!(remote = %connection.peer.address, %error, "an HTTP connection failed");
         }
-        if first.is_empty() {
-            return HttpConnectionOutcome::Done(Ok(()));
-        }
-        router.begin_request();
-        first = match Box::pin(run_hyper(MonitoredStream { first, stream, router }, router)).await {
-            ControlFlow::Continue(unparsed) => unparsed,
-            ControlFlow::Break(outcome) => return outcome,
-        };
-        if first.is_empty() {
-            router.pay_for_idle_connection(stream);
+        HttpEnd::Done => {
+            let admission = connection.state.lock().admission.take();
+            if let Some(admission) = admission {
+                return websocket::spawn(stream.into_inner(), early, admission, shared);
+            }
         }
     }
+    drop(early);
+    linger(&mut stream, shared.limits.close_timeout).await;
 }
 
-/// Runs hyper until it has sent all responses and waits for a request. Continues with the start of that request, if
-/// hyper has already read it.
-async fn run_hyper<S: Stream>(
-    stream: MonitoredStream<'_, S>,
-    router: &Router,
-) -> ControlFlow<HttpConnectionOutcome, Bytes> {
-    let service = service_fn(|request| router.answer(request).map(Ok::<_, Infallible>).boxed());
-    let mut connection = builder().serve_connection(TokioIo::new(stream), service);
-    let mut drain = pin!(router.shared.drain.started().fuse());
-    let mut timer = pin!(sleep_until(now().instant.into()));
-    let handshake = poll_fn(|context| {
-        if drain.poll_unpin(context).is_ready() {
-            Pin::new(&mut connection).graceful_shutdown();
-        }
-        // Not `poll_without_shutdown`, which finishes before it has written all of the last response.
-        if let Poll::Ready(result) = connection.poll_unpin(context) {
-            return Poll::Ready(ControlFlow::Break(HttpConnectionOutcome::Done(result)));
-        }
-        let mut progress = router.progress.lock();
-        if progress.handshake.is_some() || (progress.awaits_request && progress.write_deadline.is_none()) {
-            return Poll::Ready(ControlFlow::Continue(progress.handshake.take()));
-        }
-        let Some(deadline) = progress.deadline.into_iter().chain(progress.write_deadline).min() else {
-            return Poll::Pending;
-        };
-        timer.as_mut().reset(deadline.into());
-        timer.poll_unpin(context).map(|()| ControlFlow::Break(HttpConnectionOutcome::TimedOut))
+/// Serves requests until the connection ends, times out or is upgraded. Also returns the bytes after the last request.
+async fn run_hyper<S: Stream>(stream: &mut S, first_byte: u8, connection: &Arc<HttpConnection>) -> (HttpEnd, Vec<u8>) {
+    let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(Arc::clone(connection));
+        connection.shared.router.clone().oneshot(request)
     });
-    let handshake = handshake.await?;
-    // The copy frees hyper's buffer.
-    let early = connection.into_parts().read_buf.to_vec();
-    match handshake {
-        Some(handshake) => ControlFlow::Break(HttpConnectionOutcome::Handshake { handshake, early }),
-        None => ControlFlow::Continue(early.into()),
-    }
-}
+    // A client may close its write side after a `POST`, and still wait for the response. After a `GET`, it has given up
+    // its WebSocket, and must leave the queue of handshakes.
+    let allows_half_close = first_byte != b'G';
+    let mut hyper = http1::Builder::new()
+        .header_read_timeout(None)
+        .max_buf_size(HEAD_BYTES)
+        .max_headers(HEADERS)
+        .half_close(allows_half_close)
+        // Otherwise hyper may copy a whole response, which thousands of agents share.
+        .writev(true)
+        .serve_connection(TokioIo::new(InspectReader::new(stream, |_| connection.bytes_arrived())), service);
 
-/// A stream that records when a request starts, and when the peer does not read.
-struct MonitoredStream<'a, S> {
-    /// Bytes that were read before hyper started.
-    first: Bytes,
-    stream: &'a mut S,
-    router: &'a Router,
-}
-
-impl<S: Stream> MonitoredStream<'_, S> {
-    fn monitor_write<T>(&mut self, write: impl FnOnce(Pin<&mut S>) -> Poll<T>) -> Poll<T> {
-        let written = write(Pin::new(self.stream));
-        let deadline = &mut self.router.progress.lock().write_deadline;
-        let timeout = self.router.shared.limits.write_timeout;
-        *deadline = written.is_pending().then(|| deadline.unwrap_or_else(|| now().instant + timeout));
-        written
-    }
-}
-
-impl<S: Stream> AsyncRead for MonitoredStream<'_, S> {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
-        let Self { first, stream, router } = self.get_mut();
-        let before = buffer.filled().len();
-        let read = if first.is_empty() {
-            Pin::new(stream).poll_read(context, buffer)
-        } else {
-            buffer.put_slice(&first.split_to(first.len().min(buffer.remaining())));
-            Poll::Ready(Ok(()))
-        };
-        let mut progress = router.progress.lock();
-        progress.awaits_request = progress.is_idle && read.is_pending();
-        if buffer.filled().len() > before && progress.is_idle && progress.write_deadline.is_none() {
-            progress.is_idle = false;
-            progress.deadline = Some(now().instant + router.shared.limits.head_timeout);
+    let mut drain = pin!(connection.shared.drain.started().fuse());
+    let mut timer = pin!(sleep_until(now().instant.into()));
+    let end = poll_fn(|context| {
+        if drain.poll_unpin(context).is_ready() {
+            Pin::new(&mut hyper).graceful_shutdown();
         }
-        read
-    }
+        if let Poll::Ready(result) = hyper.poll_unpin(context) {
+            return Poll::Ready(HttpEnd::of(result));
+        }
+        // Only hyper and the handlers change the deadline, and both have just run.
+        let Some(deadline) = connection.deadline() else { return Poll::Pending };
+        timer.as_mut().reset(deadline.into());
+        timer.poll_unpin(context).map(|()| HttpEnd::TimedOut)
+    })
+    .await;
+    // The copy frees hyper's buffer.
+    (end, hyper.into_parts().read_buf.to_vec())
 }
 
-impl<S: Stream> AsyncWrite for MonitoredStream<'_, S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
-        self.monitor_write(|stream| stream.poll_write(context, bytes))
-    }
-
-    fn poll_write_vectored(self: Pin<&mut Self>, context: &mut Context<'_>, parts: &[IoSlice]) -> Poll<Result<usize>> {
-        self.get_mut().monitor_write(|stream| stream.poll_write_vectored(context, parts))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
-        self.monitor_write(|stream| stream.poll_flush(context))
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
-        self.monitor_write(|stream| stream.poll_shutdown(context))
+impl HttpEnd {
+    fn of(result: hyper::Result<()>) -> Self {
+        let Err(error) = result else { return Self::Done };
+        match error.source().and_then(|source| source.downcast_ref::<io::Error>()) {
+            Some(cause) if cause.kind() == io::ErrorKind::TimedOut => Self::TimedOut,
+            Some(_) | None => Self::Failed(error),
+        }
     }
 }

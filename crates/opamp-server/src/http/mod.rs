@@ -2,17 +2,19 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`connection`] | runs hyper on one connection: timeouts, drain and upgrades |
-//! | [`router`] | maps a request to a response or to a WebSocket handshake |
-//! | [`upgrade`] | authenticates a WebSocket handshake, waits for its turn and answers it |
+//! | [`connection`] | runs hyper on one connection: timeouts, drain, and who pays for it |
+//! | [`router`] | the routes, and what all requests have in common |
+//! | [`message`] | `POST`: one OpAMP message and its reply |
+//! | [`upgrade`] | `GET`: authenticates a WebSocket handshake, waits for its turn and answers it |
 //! | [`compression`] | compresses and decompresses bodies |
 //! | [`rejection`] | error responses |
 
 pub(super) mod compression;
 mod connection;
+mod message;
 mod rejection;
 mod router;
 mod upgrade;
 
-pub(super) use connection::serve;
-pub use router::Router;
+pub(super) use connection::{HttpConnection, serve};
+pub(super) use router::router;

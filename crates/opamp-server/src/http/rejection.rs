@@ -1,14 +1,10 @@
 //! Error responses.
 
-use http::{HeaderValue, Response, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use http::{HeaderValue, StatusCode, header};
+use tokio_tungstenite::tungstenite::{self, error::ProtocolError};
 
-use crate::{
-    agents::ConnectionRefusal,
-    message_buffer::StoreError,
-    metrics::HandshakeOutcome,
-    proxies::HeaderError,
-    websocket::handshake::{self, HandshakeError},
-};
+use crate::{agents::ConnectionRefusal, message_buffer::StoreError, metrics::HandshakeOutcome, proxies::HeaderError};
 
 /// Why the server rejects a request. The text is the body of the response (AMB-21).
 #[derive(Debug, thiserror::Error)]
@@ -23,8 +19,11 @@ pub enum Rejection {
     #[error("the Content-Type must be application/x-protobuf")]
     MediaType,
     /// The WebSocket handshake is invalid.
-    #[error(transparent)]
-    Handshake(#[from] HandshakeError),
+    #[error("this is not a valid WebSocket handshake: {0}")]
+    Handshake(Box<tungstenite::Error>),
+    /// The client speaks another version of WebSocket. The response contains the supported one (RFC 6455 §4.4).
+    #[error("Sec-WebSocket-Version must be 13")]
+    WebSocketVersion,
     /// A trusted proxy sent invalid headers for the client's certificate.
     #[error(transparent)]
     ClientCertificate(#[from] HeaderError),
@@ -39,7 +38,7 @@ pub enum Rejection {
     SlowBody,
     /// The connection ended before the body was complete, or the framing is wrong.
     #[error("the body is incomplete")]
-    BrokenBody(#[from] hyper::Error),
+    BrokenBody(#[from] axum::Error),
     /// The server does not support this encoding. RFC 9110 §8.4 defines several.
     #[error("Content-Encoding must be gzip or identity")]
     UnknownCoding,
@@ -72,17 +71,24 @@ pub enum Overload {
 }
 
 impl Rejection {
+    /// Converts the error of an invalid handshake.
+    pub fn of_handshake(error: tungstenite::Error) -> Self {
+        match error {
+            tungstenite::Error::Protocol(ProtocolError::MissingSecWebSocketVersionHeader) => Self::WebSocketVersion,
+            error => Self::Handshake(Box::new(error)),
+        }
+    }
+
     /// Returns the status code (AMB-21, AMB-22, AUTH-03, THR-04).
-    pub fn status(&self) -> StatusCode {
+    fn status(&self) -> StatusCode {
         match self {
             Self::Path => StatusCode::NOT_FOUND,
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::MediaType | Self::UnknownCoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Self::Handshake(HandshakeError::Version) => StatusCode::UPGRADE_REQUIRED,
-            Self::Handshake(HandshakeError::Method | HandshakeError::NoUpgrade | HandshakeError::Key)
-            | Self::ClientCertificate(_)
-            | Self::CorruptGzip(_)
-            | Self::BrokenBody(_) => StatusCode::BAD_REQUEST,
+            Self::WebSocketVersion => StatusCode::UPGRADE_REQUIRED,
+            Self::Handshake(_) | Self::ClientCertificate(_) | Self::CorruptGzip(_) | Self::BrokenBody(_) => {
+                StatusCode::BAD_REQUEST
+            }
             Self::Refused(ConnectionRefusal::Unauthorized { .. }) => StatusCode::UNAUTHORIZED,
             Self::Refused(ConnectionRefusal::TooManyFailures { .. }) => StatusCode::TOO_MANY_REQUESTS,
             Self::Store(StoreError::TooLarge(_)) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -95,7 +101,7 @@ impl Rejection {
     }
 
     /// Returns the outcome for the metric of WebSocket handshakes.
-    pub fn outcome(&self) -> HandshakeOutcome {
+    fn outcome(&self) -> HandshakeOutcome {
         match self {
             Self::Refused(ConnectionRefusal::Unauthorized { .. }) => HandshakeOutcome::Unauthorized,
             Self::Refused(ConnectionRefusal::TooManyFailures { .. }) => HandshakeOutcome::TooManyFailures,
@@ -108,6 +114,7 @@ impl Rejection {
             | Self::Method
             | Self::MediaType
             | Self::Handshake(_)
+            | Self::WebSocketVersion
             | Self::ClientCertificate(_)
             | Self::SlowBody
             | Self::BrokenBody(_)
@@ -116,26 +123,25 @@ impl Rejection {
             | Self::NoAnswer => HandshakeOutcome::Malformed,
         }
     }
+}
 
-    /// Returns the response. `retry_after` is in seconds. Only responses with status 503 contain it.
-    pub fn reply(&self, retry_after: u64) -> Response<String> {
-        let mut reply = Response::new(self.to_string() + "\n");
-        *reply.status_mut() = self.status();
+impl IntoResponse for Rejection {
+    /// The router adds `Retry-After` to a response with status 503.
+    fn into_response(self) -> Response {
+        let mut reply = (self.status(), format!("{self}\n")).into_response();
+        reply.extensions_mut().insert(self.outcome());
         let headers = reply.headers_mut();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
         // A rejected client does not keep its connection.
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
-        if self.status() == StatusCode::SERVICE_UNAVAILABLE {
-            headers.insert(header::RETRY_AFTER, HeaderValue::from(retry_after));
-        }
+
         if let Self::Method = self {
             headers.insert(header::ALLOW, HeaderValue::from_static("GET, POST"));
         }
         if let Self::UnknownCoding = self {
             headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("gzip, identity"));
         }
-        if let Self::Handshake(HandshakeError::Version) = self {
-            headers.insert(header::SEC_WEBSOCKET_VERSION, handshake::VERSION);
+        if let Self::WebSocketVersion = self {
+            headers.insert(header::SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
             headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
             headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade, close"));
         }

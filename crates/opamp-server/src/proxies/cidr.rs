@@ -2,12 +2,11 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
+use ipnet::IpNet;
+
 /// An IP address range, such as `10.0.0.0/8`, `2001:db8::/32` or a single address.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Cidr {
-    network: IpAddr,
-    prefix: u8,
-}
+pub struct Cidr(IpNet);
 
 /// Why a text is not an address range.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -27,8 +26,7 @@ impl Cidr {
     /// Returns whether the range contains an address. An IPv4-mapped IPv6 address is treated as an IPv4 address.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        let address = address.to_canonical();
-        address.is_ipv4() == self.network.is_ipv4() && masked(address, self.prefix) == self.network
+        self.0.contains(&address.to_canonical())
     }
 }
 
@@ -36,36 +34,24 @@ impl FromStr for Cidr {
     type Err = CidrError;
 
     fn from_str(text: &str) -> Result<Self, CidrError> {
-        let (address, prefix) = text.split_once('/').map_or((text, None), |(address, prefix)| (address, Some(prefix)));
+        let address = text.split('/').next().unwrap_or_default();
         let address: IpAddr = address.parse().map_err(|_| CidrError::Address(address.to_owned()))?;
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = match prefix.map(str::parse) {
-            None => bits,
-            Some(Ok(prefix)) if (1..=bits).contains(&prefix) => prefix,
-            Some(_) => return Err(CidrError::Prefix(bits)),
-        };
-        let range = Self { network: masked(address, prefix), prefix };
-        if range.network == address { Ok(range) } else { Err(CidrError::HostBits(address, range)) }
+        let single = IpNet::from(address);
+        if !text.contains('/') {
+            return Ok(Self(single));
+        }
+        let range = text.parse::<IpNet>().ok().filter(|range| range.prefix_len() > 0);
+        let range = range.ok_or_else(|| CidrError::Prefix(single.max_prefix_len()))?;
+        if range.network() != address {
+            return Err(CidrError::HostBits(address, Self(range.trunc())));
+        }
+        Ok(Self(range))
     }
 }
 
 impl fmt::Display for Cidr {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}", self.network, self.prefix)
-    }
-}
-
-/// Returns the address with all bits after the prefix cleared.
-fn masked(address: IpAddr, prefix: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(address) => {
-            let mask = u32::MAX.checked_shl(32_u32.saturating_sub(prefix.into())).unwrap_or_default();
-            IpAddr::V4((address.to_bits() & mask).into())
-        }
-        IpAddr::V6(address) => {
-            let mask = u128::MAX.checked_shl(128_u32.saturating_sub(prefix.into())).unwrap_or_default();
-            IpAddr::V6((address.to_bits() & mask).into())
-        }
+        self.0.fmt(formatter)
     }
 }
 

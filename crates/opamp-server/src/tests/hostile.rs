@@ -14,7 +14,7 @@ use super::{
     client::{Client, Frame, frame},
     passed,
 };
-use crate::{CloseReason, connection_limiter::EXTRA_CONNECTIONS};
+use crate::{CloseReason, connection_limiter::EXTRA_CONNECTIONS, limits::WEBSOCKET_BYTES};
 
 const HANDSHAKE: &[u8] = b"GET /v1/opamp HTTP/1.1\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
     Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
@@ -88,11 +88,56 @@ async fn client_without_memory_is_told_to_retry_later() {
     let harness = Harness::new(Limits { memory: MemoryBudget::new(100_000), ..Limits::default() });
     let large = vec![1; 100_000];
     let mut socket = harness.open().await;
-    socket.write(&frame(0x82, &large)).await;
+    // The server refuses the message at its header.
+    socket.write(&frame(0x82, &large)[..100]).await;
     assert_eq!(socket.receive().await, Frame::Close(Some(1013)));
     let response = harness.dial().await.post(&[], &large).await;
     assert_eq!(response.status, 503);
     assert!((30..=60).contains(&response.retry_after()), "THR-05");
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_pays_for_the_buffers_of_a_large_message_until_they_are_freed() {
+    let mut harness = Harness::new(Limits::default());
+    let memory = harness.shared.limits.memory.clone();
+    let mut client = harness.open().await;
+    let large = frame(0x82, &vec![0; 50_000]);
+    // The first byte of the next message keeps the buffer in use.
+    client.write(&[&large[..], &[0x82]].concat()).await;
+    client.message().await;
+    // The recorded call has a paid copy of the message.
+    drop(harness.next().await);
+    assert!(memory.used() >= WEBSOCKET_BYTES + 50_000, "{}", memory.used());
+
+    client.write(&frame(0x82, b"\0short")[1..]).await;
+    assert_eq!(client.message().await, "re: short");
+    assert_eq!(memory.used(), WEBSOCKET_BYTES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_fragments_count_towards_the_message_rate() {
+    let harness = Harness::new(Limits { messages_per_second: 1_000, message_burst: 1, ..Limits::default() });
+    let mut client = harness.open().await;
+    let start = Instant::now();
+    client.write(&[frame(0x02, b"\0"), frame(0x00, b"").repeat(10_000), frame(0x80, b"late")].concat()).await;
+    assert_eq!(client.message().await, "re: late");
+    assert_eq!(passed(start).as_secs(), 9, "ten seconds, less the fragments of the last read");
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connections_leave_memory_for_the_sessions_of_their_client() {
+    let harness = Harness::new(Limits { memory: MemoryBudget::new(4 << 20), ..Limits::default() });
+    let mut pollers = Vec::new();
+    // Twice as many as the budget has room for.
+    for _ in 0..200 {
+        let mut poller = harness.dial().await;
+        let response = poller.post(&[], b"poll").await;
+        assert_eq!(response.status, 200);
+        if response.header("connection") != Some("close") {
+            pollers.push(poller);
+        }
+    }
+    assert!((50..70).contains(&pollers.len()), "four fifths of 3.4 MB, at 40 KiB each: {}", pollers.len());
 }
 
 #[tokio::test(start_paused = true)]
@@ -232,7 +277,7 @@ async fn unread_compressed_responses_stay_within_the_memory_limit() {
 #[tokio::test(start_paused = true)]
 async fn announced_but_unsent_messages_delay_no_other_client() {
     let harness =
-        Harness::new(Limits { memory: MemoryBudget::new(2 << 20), message_bytes: 1 << 20, ..Limits::default() });
+        Harness::new(Limits { memory: MemoryBudget::new(8 << 20), message_bytes: 1 << 20, ..Limits::default() });
     let mut announcing = Vec::new();
     for _ in 0..8 {
         let mut client = harness.open().await;
@@ -244,11 +289,13 @@ async fn announced_but_unsent_messages_delay_no_other_client() {
             .await;
         announcing.push(client);
     }
-    let mut honest = harness.open().await;
+    let elsewhere = "192.0.2.200:1".parse().unwrap();
+    let mut honest = Client(harness.connect(elsewhere).await);
+    honest.upgrade().await;
     let start = Instant::now();
     honest.send(&vec![b'h'; 100_000]).await;
     honest.message().await;
-    assert_eq!(harness.dial().await.post(&[], &vec![b'h'; 100_000]).await.status, 200);
+    assert_eq!(Client(harness.connect(elsewhere).await).post(&[], &vec![b'h'; 100_000]).await.status, 200);
     assert_eq!(passed(start), Duration::ZERO);
 }
 

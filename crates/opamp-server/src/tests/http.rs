@@ -3,9 +3,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::{AgentsCall, Harness, Limits, UID, buffer, passed};
+use super::{AgentsCall, Harness, Limits, UID, buffer, endpoint, passed};
 use crate::{
-    ConnectionTransport,
+    ConnectionTransport, Endpoint,
     http::compression::{deflate, inflate},
 };
 
@@ -268,11 +268,42 @@ async fn body_of_a_rejected_request_is_never_served_as_a_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn incomplete_pipelined_request_closes_the_connection_after_the_header_timeout() {
+async fn incomplete_pipelined_request_keeps_the_connection_no_longer_than_silence() {
     let harness = Harness::new(Limits::default());
     let (mut client, start) = (harness.dial().await, Instant::now());
     client.write(b"POST /v1/opamp HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-protobuf\r\n\r\nPOST /v1").await;
     assert_eq!(client.response().await.status, 200);
     client.ended().await;
-    assert_eq!(passed(start), Duration::from_secs(10));
+    assert_eq!(passed(start), harness.shared.limits.keep_alive);
+}
+
+#[tokio::test(start_paused = true)]
+async fn router_checks_path_method_and_content_type() {
+    let harness = Harness::new(Limits::default());
+    for (line, content_type, expected) in [
+        ("POST /v1/opamp", "application/x-protobuf", 200),
+        ("POST /v1/opamp/", "application/x-protobuf", 200),
+        ("POST /v1/opamp?token=1", "Application/X-Protobuf; charset=utf-8", 200),
+        ("POST /v1/opamp//", "application/x-protobuf", 404),
+        ("POST /v1/opamps", "application/x-protobuf", 404),
+        ("POST /", "application/x-protobuf", 404),
+        ("DELETE /v1/opamp", "text/plain", 405),
+    ] {
+        let response = harness.dial().await.request(line, &[&format!("Content-Type: {content_type}")], b"x").await;
+        assert_eq!(response.status, expected, "{line}");
+        assert_eq!(response.header("allow"), (expected == 405).then_some("GET, POST"), "{line}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn configured_path_replaces_the_default_path() {
+    // TRN-02
+    for path in ["/x/y", "/{x}/:y/*z"] {
+        let harness = Harness::with_endpoint(Endpoint { path: path.into(), ..endpoint() }, Limits::default());
+        for (asked, expected) in [(path, 200), (&format!("{path}/"), 200), ("/v1/opamp", 404), ("/a/b/c", 404)] {
+            let line = format!("POST {asked}");
+            let response = harness.dial().await.request(&line, &["Content-Type: application/x-protobuf"], b"x").await;
+            assert_eq!(response.status, expected, "{asked} at {path}");
+        }
+    }
 }

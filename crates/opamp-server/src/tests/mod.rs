@@ -10,7 +10,7 @@ mod hostile;
 mod http;
 mod proxies;
 mod tls;
-mod tls_records;
+mod tls_buffers;
 mod websocket;
 
 use std::{

@@ -1,4 +1,4 @@
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
@@ -15,9 +15,9 @@ use tokio_tungstenite::{
 use super::{
     AgentsCall, Harness, Limits, UID,
     client::{Client, Frame, frame},
-    passed,
+    passed, peer,
 };
-use crate::CloseReason;
+use crate::{CloseReason, accept::serve};
 
 #[tokio::test(start_paused = true)]
 async fn tungstenite_client_gets_ordered_replies_pongs_and_close() {
@@ -310,4 +310,35 @@ async fn closed_websocket_is_reported_exactly_once() {
     assert!(harness.seen.try_recv().is_err());
     harness.shared.tasks.close();
     harness.shared.tasks.wait().await;
+}
+
+#[test]
+fn idle_websocket_keeps_no_memory_of_large_messages() {
+    const CLIENTS: usize = 50;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let mut harness = Harness::new(Limits::default());
+    *harness.agents.tail.lock() = Some(vec![7; 16_000].into());
+    let (_clients, kept) = input_cost::kept_memory(|| {
+        runtime.block_on(async {
+            let mut clients = Vec::new();
+            for _ in 0..CLIENTS {
+                // A small buffer, because the pipe would otherwise keep the memory of the messages.
+                let (ours, theirs) = tokio::io::duplex(256);
+                let shared = &harness.shared;
+                shared.tasks.spawn(serve(theirs, peer().address, shared.limiter.slot(), Arc::clone(shared)));
+                let mut client = Client(ours);
+                client.upgrade().await;
+                client.send(&vec![1; 32_000]).await;
+                client.message().await;
+                clients.push(client);
+                harness.next().await;
+                harness.take_authentications();
+            }
+            // The clock advances only when all tasks wait.
+            sleep(Duration::from_millis(1)).await;
+            clients
+        })
+    });
+    // tungstenite alone would keep 32 kB. The rest of the limit is for the pipe.
+    assert!(kept / CLIENTS < 5_500, "{} bytes", kept / CLIENTS);
 }

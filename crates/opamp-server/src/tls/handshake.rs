@@ -2,11 +2,14 @@
 
 use std::{io, net::SocketAddr};
 
-use bytes::Bytes;
-use rustls::{Error, HandshakeKind, server::UnbufferedServerConnection};
+use rustls::{Error, HandshakeKind};
 use tokio::io::AsyncWriteExt as _;
+use tokio_rustls::TlsAcceptor;
 
-use super::{acceptor::ListenerTls, records::RecordError, stream::TlsConnection};
+use super::{
+    acceptor::ListenerTls,
+    stream::{Ciphertext, RECORD_BYTES, TlsConnection},
+};
 use crate::{metrics::TlsOutcome, stream::Stream};
 
 /// The first byte of a TLS record with a `ClientHello` (RFC 8446 §5.1).
@@ -25,42 +28,46 @@ pub struct FailedTlsHandshake<S> {
     pub stream: Option<S>,
 }
 
-/// Performs the handshake with the client at `remote`, which has already sent the bytes `first`.
+/// Performs the handshake with the client at `remote`. `first_byte` is still in the stream.
 pub async fn perform_handshake<S: Stream>(
     tls: &ListenerTls,
     remote: SocketAddr,
     mut stream: S,
-    first: Bytes,
+    first_byte: Option<u8>,
 ) -> Result<(TlsConnection<S>, TlsOutcome), FailedTlsHandshake<S>> {
-    match first.first() {
-        Some(&HANDSHAKE_RECORD) => {}
+    match first_byte {
+        Some(HANDSHAKE_RECORD) => {}
         // Every HTTP method starts with a capital letter.
         Some(b'A'..=b'Z') => {
             let is_written = stream.write_all(TLS_REQUIRED).await.is_ok();
             return Err(FailedTlsHandshake { outcome: TlsOutcome::PlainHttp, stream: is_written.then_some(stream) });
         }
-        Some(_) => return Err(FailedTlsHandshake { outcome: TlsOutcome::Malformed, stream: None }),
+        Some(_) => return Err(FailedTlsHandshake { outcome: TlsOutcome::Malformed, stream: Some(stream) }),
         None => return Err(FailedTlsHandshake { outcome: TlsOutcome::Lost, stream: None }),
     }
-    let mut connection = match UnbufferedServerConnection::new(tls.config(remote)) {
-        Ok(connection) => TlsConnection::new(stream, connection),
-        // Only an invalid `max_fragment_size` causes this, and the configuration has none.
-        Err(_) => return Err(FailedTlsHandshake { outcome: TlsOutcome::Incompatible, stream: None }),
-    };
-    match connection.handshake(first.into()).await {
-        Ok(Some(HandshakeKind::Resumed)) => Ok((connection, TlsOutcome::Resumed)),
-        Ok(_) => Ok((connection, TlsOutcome::Full)),
-        Err(error) => Err(FailedTlsHandshake { outcome: outcome(&error), stream: Some(connection.stream) }),
+    let acceptor = TlsAcceptor::from(tls.config(remote));
+    match acceptor.accept(Ciphertext::new(stream)).into_fallible().await {
+        Ok(mut stream) => {
+            let (_, session) = stream.get_mut();
+            session.set_buffer_limit(Some(RECORD_BYTES));
+            let is_resumed = session.handshake_kind() == Some(HandshakeKind::Resumed);
+            Ok((TlsConnection::new(stream), if is_resumed { TlsOutcome::Resumed } else { TlsOutcome::Full }))
+        }
+        Err((error, ciphertext)) => {
+            Err(FailedTlsHandshake { outcome: outcome(&error), stream: Some(ciphertext.stream) })
+        }
     }
 }
 
 fn outcome(error: &io::Error) -> TlsOutcome {
+    if error.kind() != io::ErrorKind::InvalidData {
+        return TlsOutcome::Lost;
+    }
     match error.get_ref().and_then(|error| error.downcast_ref()) {
-        None => TlsOutcome::Lost,
-        Some(RecordError::Tls(Error::InvalidCertificate(_))) => TlsOutcome::CertificateRefused,
-        Some(RecordError::Tls(Error::AlertReceived(_))) => TlsOutcome::RefusedByPeer,
-        Some(RecordError::Tls(Error::PeerIncompatible(_))) => TlsOutcome::Incompatible,
-        Some(_) => TlsOutcome::Malformed,
+        Some(Error::InvalidCertificate(_)) => TlsOutcome::CertificateRefused,
+        Some(Error::AlertReceived(_)) => TlsOutcome::RefusedByPeer,
+        Some(Error::PeerIncompatible(_)) => TlsOutcome::Incompatible,
+        Some(_) | None => TlsOutcome::Malformed,
     }
 }
 

@@ -11,13 +11,11 @@
 //! | `client_certificates` | verifies client certificates, and selects the alert for invalid ones |
 //! | `acceptor` | the TLS configuration of a handshake |
 //! | `handshake` | one handshake, and answers to clients that do not use TLS |
-//! | `records` | encrypts and decrypts without I/O, with a limit for incomplete data |
-//! | `stream` | moves the records from and to the socket |
+//! | `stream` | an open connection: tokio-rustls, within limits on its buffers |
 
 mod acceptor;
 mod client_certificates;
 mod handshake;
-mod records;
 mod server_certificate;
 mod stream;
 
@@ -25,4 +23,4 @@ pub use acceptor::{ListenerTls, TlsError};
 pub use client_certificates::{CertificateFault, ClientCertificates};
 pub(super) use handshake::{FailedTlsHandshake, perform_handshake};
 pub use server_certificate::{ServerCertificate, ServerCertificateError};
-pub(super) use stream::TlsConnection;
+pub(super) use stream::{TlsBuffers, TlsConnection};

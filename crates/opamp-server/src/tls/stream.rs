@@ -1,146 +1,207 @@
-//! A connection protected by TLS.
+//! A connection protected by TLS, and the limits on what rustls keeps for it.
 
 use std::{
-    future::poll_fn,
     io::{Error, ErrorKind, IoSlice, Result},
-    mem::MaybeUninit,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
 };
 
 use opamp::memory::{MemoryAccount, Reservation};
-use rustls::{HandshakeKind, server::UnbufferedServerConnection};
+use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_rustls::server::TlsStream;
 
-use super::records::RecordLayer;
 use crate::stream::Stream;
 
-/// Maximum number of bytes per read, which are stored on the stack.
-const READ_BYTES: usize = 8 << 10;
+/// The size of the largest record (RFC 5246 §6.2.3), rounded up. rustls keeps at most one for a peer that does not read.
+pub const RECORD_BYTES: usize = 18 << 10;
 
-/// Maximum plaintext per write: one record (RFC 8446 §5.1). The next write waits until the socket has accepted it, so
-/// 15,000 peers that do not read cannot fill the memory.
-const WRITE_BYTES: usize = 16 << 10;
+/// Bytes that a peer may send without completing the handshake or a record with plaintext. rustls alone would keep
+/// 64 KiB for each of 15,000 peers. A `ClientHello`, or a client's certificate with its chain, has a few thousand bytes.
+const INCOMPLETE_DATA_BYTES: usize = 20 << 10;
 
-/// Moves bytes between a stream and its [`RecordLayer`].
+/// A record up to this size is part of what each connection pays. So a client without memory can still send heartbeats.
+const FREE_RECORD_BYTES: usize = 2 << 10;
+
+/// The stream below rustls. It fails if rustls reads too much without a result.
+pub struct Ciphertext<S> {
+    pub stream: S,
+    /// The bytes that rustls has read since its last result.
+    incomplete_bytes: usize,
+    /// The highest value of `incomplete_bytes` since rustls has last freed its buffers.
+    peak_bytes: usize,
+    position: RecordPosition,
+}
+
+/// The position in the records of the peer. rustls frees its buffers only between two records, and does not tell when.
+#[derive(Default)]
+struct RecordPosition {
+    /// The start of a header whose rest has not arrived.
+    header: Vec<u8>,
+    missing_payload: usize,
+}
+
+/// The stream above rustls. Its client pays for the buffers of rustls, because the peer decides how long they stay.
 pub struct TlsConnection<S> {
-    pub(super) stream: S,
-    /// Boxed, because it has more than a kilobyte and a future reserves space for every move of it.
-    records: Box<RecordLayer>,
-    /// Pays for the buffers of `records`. `None` until the client is authenticated.
-    reservation: Option<Box<Reservation>>,
+    /// Boxed, because it has more than a kilobyte, and a future reserves space for every move of it.
+    stream: Box<TlsStream<Ciphertext<S>>>,
+    buffers: Arc<TlsBuffers>,
+}
+
+/// Pays for the bytes that rustls holds while it waits for the peer, once the client is authenticated.
+#[derive(Default)]
+pub struct TlsBuffers(Mutex<Option<PaidBuffers>>);
+
+struct PaidBuffers {
+    incoming: Reservation,
+    outgoing: Reservation,
+}
+
+impl TlsBuffers {
+    /// Makes this client pay from now on. The connection fails if the client cannot pay.
+    pub fn charge_to(&self, account: &MemoryAccount) {
+        *self.0.lock() = Some(PaidBuffers { incoming: account.empty(), outgoing: account.empty() });
+    }
+
+    fn resize(&self, direction: fn(&mut PaidBuffers) -> &mut Reservation, bytes: usize) -> Result<()> {
+        match self.0.lock().as_mut().map(direction) {
+            // Most calls change nothing, and must not lock the budget.
+            Some(reservation) if reservation.bytes() != bytes => {
+                reservation.resize_in_transit(bytes).map_err(Error::other)
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+impl<S> Ciphertext<S> {
+    pub fn new(stream: S) -> Self {
+        Self { stream, incomplete_bytes: 0, peak_bytes: 0, position: RecordPosition::default() }
+    }
+}
+
+impl RecordPosition {
+    fn advance(&mut self, mut bytes: &[u8]) {
+        loop {
+            let payload = self.missing_payload.min(bytes.len());
+            self.missing_payload -= payload;
+            let Some((byte, rest)) = bytes[payload..].split_first() else { return };
+            bytes = rest;
+            self.header.push(*byte);
+            // The type, the version and the length (RFC 8446 §5.1).
+            if let [_, _, _, high, low] = self.header[..] {
+                self.missing_payload = u16::from_be_bytes([high, low]).into();
+                self.header.clear();
+            }
+        }
+    }
+
+    fn is_between_records(&self) -> bool {
+        self.header.is_empty() && self.missing_payload == 0
+    }
 }
 
 impl<S: Stream> TlsConnection<S> {
-    pub(super) fn new(stream: S, connection: UnbufferedServerConnection) -> Self {
-        Self { stream, records: Box::new(RecordLayer::new(connection)), reservation: None }
-    }
-
-    /// Pays for the buffers before the task waits: the peer decides how long they stay.
-    fn pay_while_pending<T>(&mut self, poll: Poll<Result<T>>) -> Poll<Result<T>> {
-        if let (Poll::Pending, Some(reservation)) = (&poll, &mut self.reservation) {
-            reservation.resize_in_transit(self.records.buffered_bytes()).map_err(Error::other)?;
-        }
-        poll
-    }
-
-    /// Performs the handshake, whose `first` bytes were already read.
-    pub(super) async fn handshake(&mut self, mut first: Vec<u8>) -> Result<Option<HandshakeKind>> {
-        self.records.receive(&mut first, &mut ReadBuf::new(&mut []));
-        drop(first);
-        loop {
-            let flushed = self.flush().await;
-            self.records.has_peer_closed().and(flushed)?;
-            if !self.records.state().is_handshaking() {
-                return Ok(self.records.state().handshake_kind());
-            }
-            poll_fn(|context| self.poll_receive(context, &mut ReadBuf::new(&mut []))).await?;
-        }
+    /// Takes a stream whose handshake is complete.
+    pub fn new(mut stream: TlsStream<Ciphertext<S>>) -> Self {
+        stream.get_mut().0.incomplete_bytes = 0;
+        Self { stream: Box::new(stream), buffers: Arc::default() }
     }
 
     /// Returns the certificates that the client sent in this handshake, or in the full handshake of a resumed session.
     pub fn certificates(&self) -> Option<Arc<[CertificateDer<'static>]>> {
-        self.records.state().peer_certificates().map(Arc::from)
+        self.stream.get_ref().1.peer_certificates().map(Arc::from)
     }
 
-    /// Reads from the stream once.
-    fn poll_receive(&mut self, context: &mut Context<'_>, plaintext: &mut ReadBuf<'_>) -> Poll<Result<()>> {
-        let mut storage = [const { MaybeUninit::uninit() }; READ_BYTES];
-        let mut buffer = ReadBuf::uninit(&mut storage);
-        let read = Pin::new(&mut self.stream).poll_read(context, &mut buffer);
-        ready!(self.pay_while_pending(read))?;
-        if buffer.filled().is_empty() {
-            // Without `close_notify`, an attacker may have truncated the data (RFC 8446 §6.1).
-            return Poll::Ready(Err(ErrorKind::UnexpectedEof.into()));
-        }
-        self.records.receive(buffer.filled_mut(), plaintext);
-        Poll::Ready(Ok(()))
+    pub fn buffers(&self) -> Arc<TlsBuffers> {
+        Arc::clone(&self.buffers)
     }
 
-    /// Writes all unsent records to the stream.
-    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
-        while !self.records.unsent().is_empty() {
-            let written = Pin::new(&mut self.stream).poll_write(context, self.records.unsent());
-            match ready!(self.pay_while_pending(written))? {
-                0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
-                length => self.records.mark_sent(length),
-            }
-        }
-        Poll::Ready(Ok(()))
+    /// Pays for what rustls has received. It keeps a record in one buffer, and its plaintext in another.
+    fn pay_for_incoming(&self) -> Result<()> {
+        let (ciphertext, _) = self.stream.get_ref();
+        self.buffers.resize(|paid| &mut paid.incoming, 2 * ciphertext.peak_bytes.saturating_sub(FREE_RECORD_BYTES))
     }
-}
 
-impl<S: Stream> Stream for TlsConnection<S> {
-    fn charge_to(&mut self, account: &MemoryAccount) {
-        self.reservation = Some(Box::new(account.empty()));
+    /// Calls `write`, and pays for a record that the socket does not accept.
+    fn write<T>(
+        &mut self,
+        write: impl FnOnce(Pin<&mut TlsStream<Ciphertext<S>>>) -> Poll<Result<T>>,
+    ) -> Poll<Result<T>> {
+        let written = write(Pin::new(&mut *self.stream));
+        let has_unsent_record = self.stream.get_ref().1.wants_write();
+        self.buffers.resize(|paid| &mut paid.outgoing, if has_unsent_record { RECORD_BYTES } else { 0 })?;
+        written
     }
 }
 
 impl<S: Stream> AsyncRead for TlsConnection<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
-        let space = buffer.remaining();
-        self.records.read(buffer);
-        while space > 0 && buffer.remaining() == space && !self.records.has_peer_closed()? {
-            ready!(self.poll_receive(context, buffer))?;
-            // Sends an alert if the socket has space. The next write reports a broken socket.
-            let _ = self.poll_send(context);
+        let read = Pin::new(&mut *self.stream).poll_read(context, buffer);
+        let (ciphertext, _) = self.stream.get_mut();
+        if read.is_ready() {
+            ciphertext.incomplete_bytes = 0;
+        } else if ciphertext.position.is_between_records() {
+            ciphertext.peak_bytes = ciphertext.incomplete_bytes;
         }
-        Poll::Ready(Ok(()))
+        self.pay_for_incoming()?;
+        read
     }
 }
 
 impl<S: Stream> AsyncWrite for TlsConnection<S> {
-    /// Encrypts one record. The next write or flush sends it.
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
-        ready!(self.poll_send(context))?;
-        let length = bytes.len().min(WRITE_BYTES);
-        Poll::Ready(self.records.write(&bytes[..length]).map(|()| length))
+        self.write(|stream| stream.poll_write(context, bytes))
     }
 
-    fn poll_write_vectored(self: Pin<&mut Self>, context: &mut Context<'_>, parts: &[IoSlice]) -> Poll<Result<usize>> {
-        let mut joined = Vec::new();
-        for part in parts {
-            joined.extend_from_slice(&part[..part.len().min(WRITE_BYTES - joined.len())]);
-        }
-        self.poll_write(context, &joined)
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice],
+    ) -> Poll<Result<usize>> {
+        self.write(|stream| stream.poll_write_vectored(context, parts))
     }
 
-    /// Without vectored writes, hyper would copy a whole response, and the head of a frame would need a record.
     fn is_write_vectored(&self) -> bool {
-        true
+        self.stream.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
-        ready!(self.poll_send(context))?;
+        self.write(|stream| stream.poll_flush(context))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        self.write(|stream| stream.poll_shutdown(context))
+    }
+}
+
+impl<S: Stream> AsyncRead for Ciphertext<S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
+        if self.incomplete_bytes > INCOMPLETE_DATA_BYTES {
+            return Poll::Ready(Err(Error::new(ErrorKind::InvalidData, "too much incomplete TLS data")));
+        }
+        let filled_before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        let bytes = &buffer.filled()[filled_before..];
+        self.position.advance(bytes);
+        self.incomplete_bytes += bytes.len();
+        self.peak_bytes = self.peak_bytes.max(self.incomplete_bytes);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: Stream> AsyncWrite for Ciphertext<S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
-        ready!(self.poll_send(context))?;
-        self.records.close();
-        ready!(self.poll_send(context))?;
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -1,20 +1,15 @@
-//! The WebSocket transport (RFC 6455).
+//! The WebSocket transport (RFC 6455). tokio-tungstenite reads and writes the frames.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`handshake`] | checks a request that opens a WebSocket, and computes the accept key |
-//! | [`decoder`] | decodes bytes into messages and control frames, without I/O |
-//! | [`encoder`] | encodes the frames that the server sends |
-//! | [`protocol`] | the rules of one connection: limits, pings, violations and deadlines; also without I/O |
-//! | [`socket`] | reads and writes the bytes of one connection |
-//!
-//! An idle connection needs no buffer: the server reads bytes onto the stack, and stores only unfinished messages.
+//! | [`task`] | the loop of one WebSocket: messages, signals, and the closing handshake |
+//! | [`deadlines`] | when to ping, to pause and to give up; no I/O |
+//! | [`socket`] | tungstenite's stream, without the memory that it keeps after a large message |
+//! | [`frame_tracker`] | knows how much tungstenite holds; no I/O |
 
-pub(super) mod decoder;
-mod encoder;
-pub(super) mod handshake;
-mod protocol;
-mod socket;
+mod deadlines;
+mod frame_tracker;
+pub(super) mod socket;
+mod task;
 
-pub(super) use protocol::WebSocketState;
-pub(super) use socket::{WebSocket, serve};
+pub(super) use task::{Admission, spawn};

@@ -1,268 +1,257 @@
-//! Reads and writes the bytes of one WebSocket, from its upgrade to its end.
+//! tungstenite's stream, within the memory budget.
+//!
+//! tungstenite keeps its buffers at the size of the largest message. So the client pays for that size, and the socket
+//! replaces the stream as soon as it holds no bytes.
 
 use std::{
     future::poll_fn,
-    io,
-    mem::{self, MaybeUninit},
-    pin::{Pin, pin},
-    sync::Arc,
+    io, mem,
+    pin::Pin,
     task::{Context, Poll, ready},
-    time::Instant,
 };
 
-use bytes::Buf;
-use pin_project_lite::pin_project;
-use tokio::{
-    io::{AsyncWriteExt, ReadBuf},
-    time::{Sleep, sleep_until, timeout},
+use bytes::{Buf as _, Bytes};
+use futures::{SinkExt as _, StreamExt as _};
+use opamp::{frame::HEADER, memory::Reservation, session::Outbound};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio_tungstenite::{
+    WebSocketStream,
+    tungstenite::{
+        Error, Message,
+        error::ProtocolError,
+        protocol::{
+            Role, WebSocketConfig,
+            frame::{
+                FrameHeader,
+                coding::{Data, OpCode},
+            },
+        },
+    },
 };
-use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use super::{
-    encoder::Outgoing,
-    protocol::{WebSocketClosure, WebSocketState},
-};
+use super::frame_tracker::FrameTracker;
 use crate::{
-    clock::now,
-    connection::{CloseReason, Connection},
-    listener_state::ListenerState,
-    stream::{Stream, linger},
+    message_buffer::{FREE_BYTES, StoreError},
+    stream::Stream,
 };
 
-/// Maximum number of bytes per read, which are stored on the stack: one TLS record.
-const READ_BYTES: usize = 16 << 10;
+/// The size of tungstenite's read buffer. It fills the buffer with zeros before each read; the default has 128 KiB.
+const READ_BYTES: usize = 1 << 10;
+
+/// A message up to this size does not make the buffers of tungstenite grow.
+const SHORT_MESSAGE_BYTES: usize = 256;
+
+/// tungstenite does not return between the fragments of a message. After this many, the socket interrupts it, so that
+/// a flood of empty fragments counts towards the message rate.
+const FRAGMENTS_PER_CALL: u32 = 64;
 
 /// An open WebSocket.
-pub struct WebSocket<S> {
-    pub stream: S,
-    pub state: Box<WebSocketState>,
+pub struct Socket<S>(Box<WebSocketStream<TrackedStream<S>>>);
+
+/// What has arrived since the last call of [`Socket::receive`].
+#[derive(Debug)]
+pub struct Received {
+    /// `None` if the bytes do not complete a message or a control frame.
+    pub message: Option<Message>,
+    pub bytes: usize,
+    /// The number of frames that were not the last one of their message.
+    pub fragments: u32,
 }
 
-/// Serves a WebSocket until it ends.
-///
-/// tokio allocates tasks in steps of 128 bytes, and this one just fits into three. State that an idle connection does
-/// not need is boxed.
-#[expect(clippy::manual_async_fn, reason = "an `async fn` would reserve memory for its arguments twice")]
-pub fn serve<S: Stream>(mut socket: WebSocket<S>) -> impl Future<Output = ()> {
-    async move {
-        let closure = {
-            // These futures outlive each message, so a heartbeat resets no timer.
-            let mut timers = pin!(WebSocketTimers {
-                drain_started: socket.state.shared.drain.started(),
-                deadline: sleep_until(now().instant.into()),
-            });
-            loop {
-                if socket.state.has_outgoing()
-                    && let Err(closure) = Box::pin(flush(&mut socket)).await
-                {
-                    break closure;
-                }
-                if let Some(closure) = socket.state.closure {
-                    break closure;
-                }
-                if socket.state.has_work() {
-                    Box::pin(work(&mut socket.state)).await;
-                } else if let Err(error) = next_event(&mut socket, timers.as_mut()).await {
-                    tracing::debug!(remote = %socket.state.connection.remote, %error, "WebSocket connection failed");
-                    socket.state.close(WebSocketClosure::Lost);
-                }
+/// Why a WebSocket cannot continue.
+#[derive(Debug, thiserror::Error)]
+pub enum ReceiveError {
+    /// The message exceeds the size limit, or the share of its client.
+    #[error(transparent)]
+    Store(StoreError),
+    /// The client violates RFC 6455.
+    #[error(transparent)]
+    Protocol(Box<Error>),
+    /// The connection has failed, or has ended without a Close frame.
+    #[error("the connection has ended")]
+    Lost,
+}
+
+/// The stream below tungstenite. It fails before tungstenite allocates memory that the client cannot pay for.
+struct TrackedStream<S> {
+    stream: S,
+    frames: FrameTracker,
+    message_limit: usize,
+    /// Pays for the buffers of tungstenite.
+    memory: Reservation,
+    /// The bytes since the last call of [`Socket::receive`].
+    received_bytes: usize,
+}
+
+impl<S: Stream> Socket<S> {
+    /// Takes a stream after its handshake. `early` are the bytes that the client has sent directly after its request.
+    /// A message may have `message_limit` bytes in all its frames together.
+    pub async fn new(
+        stream: S,
+        early: Vec<u8>,
+        message_limit: usize,
+        memory: Reservation,
+    ) -> Result<Self, ReceiveError> {
+        let mut stream =
+            TrackedStream { stream, frames: FrameTracker::default(), message_limit, memory, received_bytes: 0 };
+        stream.follow(&early)?;
+        // These bytes become tungstenite's read buffer.
+        stream.frames.largest_message = stream.frames.largest_message.max(early.len());
+        stream.pay()?;
+        Ok(Self::over(stream, early).await)
+    }
+
+    async fn over(stream: TrackedStream<S>, early: Vec<u8>) -> Self {
+        let config = WebSocketConfig::default()
+            .read_buffer_size(READ_BYTES)
+            .write_buffer_size(0)
+            .max_message_size(Some(stream.message_limit))
+            .max_frame_size(Some(stream.message_limit));
+        Self(Box::new(WebSocketStream::from_partially_read(stream, early, Role::Server, Some(config)).await))
+    }
+
+    /// Waits for the next bytes of the client. This method is cancel safe.
+    pub async fn receive(&mut self) -> Result<Received, ReceiveError> {
+        poll_fn(|context| {
+            let message = match self.0.poll_next_unpin(context) {
+                Poll::Ready(Some(Ok(message))) => Some(message),
+                Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(error.into())),
+                Poll::Ready(None) => return Poll::Ready(Err(ReceiveError::Lost)),
+                Poll::Pending if self.0.get_ref().received_bytes > 0 => None,
+                Poll::Pending => return Poll::Pending,
+            };
+            let stream = self.0.get_mut();
+            if message.is_some() {
+                stream.frames.message_returned();
             }
-        };
-        Box::pin(end(socket, closure)).await;
+            let bytes = mem::take(&mut stream.received_bytes);
+            let fragments = mem::take(&mut stream.frames.fragments);
+            Poll::Ready(Ok(Received { message, bytes, fragments }))
+        })
+        .await
     }
-}
 
-pin_project! {
-    /// What a WebSocket waits for, besides bytes and signals.
-    struct WebSocketTimers {
-        #[pin]
-        drain_started: WaitForCancellationFutureOwned,
-        #[pin]
-        deadline: Sleep,
+    /// Returns whether the client has begun a message and not finished it.
+    pub fn is_within_message(&self) -> bool {
+        self.0.get_ref().frames.is_within_message()
     }
-}
 
-/// Ends a WebSocket: disconnects its agents, then does the closing handshake (RFC 6455 §7.1, CONN-04, CONN-05).
-async fn end<S: Stream>(WebSocket { mut stream, mut state }: WebSocket<S>, closure: WebSocketClosure) {
-    let (shared, remote) = (&Arc::clone(&state.shared), state.connection.remote);
-    let _open = state.open.take();
-    drop(state);
-    let (cause, frame) = match closure {
-        WebSocketClosure::ByServer(reason) => (reason.description().1, Some(Outgoing::Close(reason))),
-        WebSocketClosure::Aborted(reason) => (reason.description().1, None),
-        WebSocketClosure::ByPeer(code) => ("peer", Some(Outgoing::CloseReply(code))),
-        WebSocketClosure::Lost => ("lost", None),
-    };
-    shared.metrics.closes.get_or_create(&[("cause", cause)]).inc();
-    tracing::debug!(%remote, cause, "WebSocket closed");
-    let Some(frame) = frame else { return };
-    let handshake = async {
-        if write(&mut stream, frame, shared).await.is_ok() {
-            linger(&mut stream, shared.limits.close_timeout).await;
+    /// Returns whether [`Self::receive`] has returned all bytes that have arrived.
+    pub fn is_drained(&self) -> bool {
+        self.0.get_ref().frames.is_drained()
+    }
+
+    /// Returns whether [`Self::shrink`] frees memory and loses nothing.
+    pub fn can_shrink(&self) -> bool {
+        self.is_drained() && self.0.get_ref().frames.largest_message > SHORT_MESSAGE_BYTES
+    }
+
+    /// Replaces tungstenite's stream. Call it only if [`Self::can_shrink`], and after a flush.
+    pub async fn shrink(self) -> Self {
+        let mut stream = self.0.into_inner();
+        stream.frames = FrameTracker::default();
+        stream.memory.record(0);
+        Self::over(stream, Vec::new()).await
+    }
+
+    /// Sends a control frame.
+    pub async fn send_control(&mut self, frame: Message) -> Result<(), Error> {
+        self.0.send(frame).await
+    }
+
+    /// Sends tungstenite's own answer to a ping or to a Close frame.
+    pub async fn flush(&mut self) -> Result<(), Error> {
+        self.0.flush().await
+    }
+
+    /// Sends an OpAMP message with its header, as one frame (WS-01, WS-02).
+    pub async fn send(&mut self, message: Outbound) -> Result<(), Error> {
+        if message.size() > SHORT_MESSAGE_BYTES {
+            return Box::pin(self.send_without_copy(message)).await;
         }
-    };
-    if timeout(shared.limits.close_timeout, handshake).await.is_err() {
-        tracing::debug!(%remote, "the peer did not complete the closing handshake");
+        let mut payload = Vec::with_capacity(1 + message.size());
+        payload.push(HEADER);
+        message.parts().for_each(|part| payload.extend_from_slice(part));
+        self.0.send(Message::Binary(payload.into())).await
+    }
+
+    /// Writes the frame past tungstenite's buffer. Otherwise an offer of a megabyte, which ten thousand agents share,
+    /// would be copied for each of them, and stay until the slowest has read it.
+    async fn send_without_copy(&mut self, message: Outbound) -> Result<(), Error> {
+        let mut start = Vec::new();
+        let header = FrameHeader { opcode: OpCode::Data(Data::Binary), ..FrameHeader::default() };
+        header.format(1 + message.size() as u64, &mut start)?;
+        start.push(HEADER);
+
+        self.0.flush().await?;
+        let stream = &mut self.0.get_mut().stream;
+        stream.write_all_buf(&mut Bytes::from(start).chain(message)).await?;
+        Ok(stream.flush().await?)
+    }
+
+    /// Returns the byte stream, and frees everything else.
+    pub fn into_stream(self) -> S {
+        self.0.into_inner().stream
     }
 }
 
-/// Waits for bytes, a signal or a timer, and handles what comes first.
-fn next_event<S: Stream>(
-    socket: &mut WebSocket<S>,
-    mut timers: Pin<&mut WebSocketTimers>,
-) -> impl Future<Output = io::Result<()>> {
-    let mut was_polled = false;
-    poll_fn(move |context| {
-        let (WebSocket { stream, state }, timers) = (&mut *socket, timers.as_mut().project());
-        // Usually the task wakes up because bytes have arrived. Directly after an event, it polls the other sources
-        // first, so that a client that never pauses cannot delay them.
-        let reads_first = mem::replace(&mut was_polled, true);
-        if reads_first && let Poll::Ready(read) = poll_receive(stream, state, context) {
-            return Poll::Ready(read);
+impl<S> TrackedStream<S> {
+    fn follow(&mut self, bytes: &[u8]) -> Result<(), ReceiveError> {
+        self.received_bytes += bytes.len();
+        self.frames.follow(bytes).map_err(|error| ReceiveError::Protocol(Box::new(error)))?;
+        if self.frames.largest_message > self.message_limit {
+            return Err(ReceiveError::Store(StoreError::TooLarge(self.message_limit)));
         }
-        state.connection.register(context.waker());
-        if state.connection.is_signalled() {
-            state.handle_signals();
-        } else if state.closes_at.is_none() && timers.drain_started.poll(context).is_ready() {
-            state.closes_at = Some(Box::new(state.shared.drain.closing_time(now().instant)));
-        } else if poll_deadline(timers.deadline, state.deadline(), context).is_ready() {
-            state.expire(now());
-        } else {
-            return if reads_first { Poll::Pending } else { poll_receive(stream, state, context) };
+        self.pay()
+    }
+
+    fn pay(&mut self) -> Result<(), ReceiveError> {
+        // tungstenite reads frames into one buffer, and joins them in another.
+        let bytes = self.frames.largest_message.saturating_sub(FREE_BYTES).saturating_mul(2);
+        if bytes == self.memory.bytes() {
+            return Ok(());
         }
-        Poll::Ready(Ok(()))
-    })
-}
-
-/// Waits for the deadline. Most deadlines move with every message, so the timer is reset only when it fires too early,
-/// and not for every message.
-fn poll_deadline(mut timer: Pin<&mut Sleep>, deadline: Option<Instant>, context: &mut Context<'_>) -> Poll<()> {
-    let Some(deadline) = deadline else { return Poll::Pending };
-    if deadline < timer.deadline().into_std() {
-        timer.as_mut().reset(deadline.into());
-    }
-    loop {
-        ready!(timer.as_mut().poll(context));
-        if deadline <= now().instant {
-            return Poll::Ready(());
-        }
-        timer.as_mut().reset(deadline.into());
+        self.memory.resize_in_transit(bytes).map_err(|error| ReceiveError::Store(error.into()))
     }
 }
 
-/// Reads once. The buffer is on the stack, so an idle connection needs none.
-fn poll_receive<S: Stream>(
-    stream: &mut S,
-    state: &mut WebSocketState,
-    context: &mut Context<'_>,
-) -> Poll<io::Result<()>> {
-    if !state.wants_read() {
-        return Poll::Pending;
-    }
-    let mut storage = [const { MaybeUninit::uninit() }; READ_BYTES];
-    let mut buffer = ReadBuf::uninit(&mut storage);
-    ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer))?;
-    let (bytes, now) = (buffer.filled(), now());
-    if bytes.is_empty() {
-        state.close(WebSocketClosure::Lost);
-    } else if let Some(reply) = state.acknowledge(bytes, now) {
-        if let Some(rest) = write_now(stream, &reply, context)? {
-            state.send_rest(rest);
-        }
-    } else {
-        state.receive_bytes(bytes, now);
-    }
-    Poll::Ready(Ok(()))
-}
-
-/// Writes a frame without waiting. Returns the rest if the socket did not accept or send all of it.
-fn write_now<'f, S: Stream>(
-    stream: &mut S,
-    frame: &'f [u8],
-    context: &mut Context<'_>,
-) -> io::Result<Option<&'f [u8]>> {
-    let written = match Pin::new(&mut *stream).poll_write(context, frame)? {
-        Poll::Ready(written) => written,
-        Poll::Pending => 0,
-    };
-    let is_sent = written == frame.len() && Pin::new(stream).poll_flush(context)?.is_ready();
-    Ok((!is_sent).then(|| &frame[written..]))
-}
-
-/// Waits for the turn of the client, and does one piece of work. A connection that must close does not wait for long.
-async fn work(state: &mut WebSocketState) {
-    let (shared, connection) = (Arc::clone(&state.shared), Arc::clone(&state.connection));
-    let overdue = tokio::select! {
-        biased;
-        () = shared.turns.run(connection.share, || state.work(now())) => return,
-        reason = close_timeout(Arc::clone(&connection), &shared) => reason,
-    };
-    state.close(WebSocketClosure::ByServer(overdue));
-}
-
-/// Writes all queued frames.
-async fn flush<S: Stream>(WebSocket { stream, state }: &mut WebSocket<S>) -> Result<(), WebSocketClosure> {
-    let shared = &Arc::clone(&state.shared);
-    let mut overdue = pin!(close_timeout(Arc::clone(&state.connection), shared));
-    while let Some(outgoing) = state.next_outgoing() {
-        tokio::select! {
-            biased;
-            written = write(stream, outgoing, shared) => written?,
-            reason = &mut overdue => return Err(WebSocketClosure::Aborted(reason)),
+impl From<Error> for ReceiveError {
+    fn from(error: Error) -> Self {
+        match error {
+            // An error of the tracked stream returns through tungstenite.
+            Error::Io(error) => error.downcast().unwrap_or(Self::Lost),
+            Error::Protocol(ProtocolError::ResetWithoutClosingHandshake) => Self::Lost,
+            error => Self::Protocol(Box::new(error)),
         }
     }
-    Ok(())
 }
 
-/// Waits until the connection must close and the peer has had its time to read the queued frames.
-async fn close_timeout(connection: Arc<Connection>, shared: &ListenerState) -> CloseReason {
-    let closed = poll_fn(|context| {
-        connection.register(context.waker());
-        connection.close_reason().map_or(Poll::Pending, Poll::Ready)
-    });
-    let reason = closed.await;
-    tokio::time::sleep(shared.limits.close_timeout).await;
-    reason
-}
-
-/// Writes one frame. The timeout applies to each write, not to the whole frame.
-async fn write<S: Stream>(stream: &mut S, outgoing: Outgoing, shared: &ListenerState) -> Result<(), WebSocketClosure> {
-    let traffic = &shared.websocket_traffic;
-    if let Outgoing::Message(_) = outgoing {
-        traffic.messages_sent.inc();
-    }
-    let is_counted = matches!(outgoing, Outgoing::Rest(_));
-    let mut buffer = outgoing.into_buffer();
-    if !is_counted {
-        traffic.sent(buffer.remaining());
-    }
-    while buffer.has_remaining() {
-        match timeout(shared.limits.write_timeout, stream.write_buf(&mut buffer)).await {
-            Ok(Ok(1..)) => {}
-            Ok(Ok(0) | Err(_)) => return Err(WebSocketClosure::Lost),
-            Err(_) => return Err(WebSocketClosure::Aborted(CloseReason::WriteTimeout)),
+impl<S: Stream> AsyncRead for TrackedStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.frames.fragments >= FRAGMENTS_PER_CALL {
+            // This needs no waker: bytes have arrived, so `Socket::receive` returns.
+            return Poll::Pending;
         }
-    }
-    // TLS accepts more data than it can write to the socket.
-    match timeout(shared.limits.write_timeout, stream.flush()).await {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(_)) => Err(WebSocketClosure::Lost),
-        Err(_) => Err(WebSocketClosure::Aborted(CloseReason::WriteTimeout)),
+        let filled_before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        Poll::Ready(self.follow(&buffer.filled()[filled_before..]).map_err(io::Error::other))
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use tokio::net::TcpStream;
+impl<S: Stream> AsyncWrite for TrackedStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
 
-    use super::*;
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
 
-    /// tokio adds 104 bytes, the task tracker 8.
-    #[test]
-    fn task_of_a_websocket_fits_into_384_bytes() {
-        fn size<F>(_: fn(WebSocket<TcpStream>) -> F) -> usize {
-            size_of::<F>()
-        }
-        assert!(size(serve) + 112 <= 384, "{} bytes", size(serve));
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -34,6 +34,12 @@ pub struct Outbound {
 }
 
 impl Outbound {
+    /// Returns the message that contains only the instance UID (S2A-01).
+    #[must_use]
+    pub fn acknowledgement(uid: InstanceUid) -> Self {
+        Bytes::from([&[0x0a, 16], &uid.as_bytes()[..]].concat()).into()
+    }
+
     /// Returns the size of the whole message in bytes.
     #[must_use]
     pub fn size(&self) -> usize {

@@ -65,6 +65,8 @@ pub enum Components {
 pub struct ComponentDefinitions(BTreeMap<&'static str, Option<BTreeSet<String>>>);
 
 impl ComponentDefinitions {
+    /// Returns the components that a configuration defines.
+    #[must_use]
     pub fn of(config: &Value) -> Self {
         let ids = |section: &Value| match section.as_object() {
             Some(components) => (components.len() <= MAX_DEFINITIONS).then(|| components.keys().cloned().collect()),
@@ -121,6 +123,7 @@ pub struct RequiredComponent {
 
 impl RequiredComponent {
     /// Returns the types that a file defines or uses. A collector refuses an unknown type even if no pipeline uses it.
+    #[must_use]
     pub fn all_in(config: &Value, quoting: Quoting) -> Vec<Self> {
         const SECTIONS: &[&str] = &["receivers", "processors", "exporters", "connectors", "extensions"];
         let defined = SECTIONS.chunks(1).flat_map(|section| {
@@ -136,6 +139,7 @@ impl RequiredComponent {
 
     /// Returns whether a collector with these [names](opamp::reports::component_names) certainly lacks the type. A
     /// collector that was built without module information reports empty sections.
+    #[must_use]
     pub fn is_missing_from(&self, names: &str) -> bool {
         let of =
             |section: &'static str| names.lines().filter_map(move |it| it.strip_prefix(section)?.strip_prefix('/'));
@@ -149,6 +153,7 @@ impl RequiredComponent {
     }
 
     /// Returns a text such as `exporter debug`. Never quotes content from a Secret.
+    #[must_use]
     pub fn describe(&self) -> String {
         let role = self.sections[0].trim_end_matches('s');
         match self.quoting {

@@ -33,9 +33,12 @@ pub struct Inspection {
     findings: Vec<FileFault>,
 }
 
+/// A valid file of a RemoteConfig.
 #[derive(Clone, Debug)]
 pub struct InspectedFile {
+    /// The file as a revision contains it.
     pub file: RevisionFile,
+    /// The collector components that it defines.
     pub components: Components,
 }
 

@@ -36,6 +36,7 @@ pub fn validate(settings: &RevisionConnectionSettings, found: &ResolvedReference
 }
 
 /// Validates the values of one field.
+#[must_use]
 pub fn validate_use(it: &CredentialUse<'_>, found: &ResolvedReferences) -> Option<CredentialFault> {
     check(it, found).err().map(|(reason, fault)| (reason, format!("{}: {fault}", field_name(it))))
 }

@@ -1,0 +1,145 @@
+//! Tests of what rustls may keep for a client that controls every byte.
+
+use std::{
+    io::{ErrorKind, Read as _, Write as _},
+    pin::pin,
+    sync::Arc,
+};
+
+use futures::FutureExt as _;
+use opamp::{memory::MemoryBudget, shares::ShareKey};
+use rustls::{ClientConnection, Error, SupportedProtocolVersion, version::TLS13};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+
+use super::{
+    authorities::{Authority, NAME, Trust, versions},
+    peer,
+};
+use crate::{
+    ListenerTls, ServerCertificate,
+    tls::{TlsConnection, perform_handshake},
+};
+
+const SOCKET_BYTES: usize = 64 << 10;
+
+type ServerEnd = TlsConnection<DuplexStream>;
+
+struct RecordClient {
+    tls: ClientConnection,
+    socket: DuplexStream,
+}
+
+impl RecordClient {
+    /// Returns the pending records, followed by those of `plaintext`.
+    fn encrypt(&mut self, plaintext: &[u8]) -> Vec<u8> {
+        self.tls.writer().write_all(plaintext).unwrap();
+        let mut records = Vec::new();
+        while self.tls.write_tls(&mut records).unwrap() > 0 {}
+        records
+    }
+
+    fn send_bytes(&mut self, bytes: &[u8]) {
+        self.socket.write_all(bytes).now_or_never().unwrap().unwrap();
+    }
+
+    fn send(&mut self, plaintext: &[u8]) {
+        let records = self.encrypt(plaintext);
+        self.send_bytes(&records);
+    }
+
+    /// Returns the plaintext that has arrived.
+    fn receive(&mut self) -> Result<Vec<u8>, Error> {
+        let (mut bytes, mut plaintext) = ([0; 1_000], Vec::new());
+        while let Some(Ok(length @ 1..)) = self.socket.read(&mut bytes).now_or_never() {
+            self.tls.read_tls(&mut &bytes[..length]).unwrap();
+            self.tls.process_new_packets()?;
+            let _would_block = self.tls.reader().read_to_end(&mut plaintext);
+        }
+        Ok(plaintext)
+    }
+}
+
+/// Performs a handshake whose bytes arrive one by one.
+fn connect(version: &'static SupportedProtocolVersion) -> (RecordClient, ServerEnd) {
+    let (authority, certificate) = (Authority::new("first"), Arc::<ServerCertificate>::default());
+    authority.for_server().show(&certificate);
+    let listener = ListenerTls::new(certificate, Some(Trust::in_certificates_of(&authority))).unwrap();
+    let config = authority.client(version, Some(&authority.for_client(7)));
+    let (socket, accepted) = duplex(SOCKET_BYTES);
+    let tls = ClientConnection::new(Arc::new(config), NAME.try_into().unwrap()).unwrap();
+    let mut client = RecordClient { tls, socket };
+    let mut handshake = pin!(perform_handshake(&listener, peer().address, accepted, Some(22)));
+    while client.tls.wants_write() {
+        for byte in client.encrypt(b"") {
+            client.send_bytes(&[byte]);
+            let result = handshake.as_mut().now_or_never();
+            client.receive().unwrap();
+            if let Some(result) = result {
+                return (client, result.map_err(|failed| failed.outcome).unwrap().0);
+            }
+        }
+    }
+    panic!("both sides wait")
+}
+
+/// Returns the plaintext that has arrived, and how the input has ended.
+fn read(server: &mut ServerEnd) -> (Vec<u8>, Option<Result<(), ErrorKind>>) {
+    let mut plaintext = Vec::new();
+    let end = server.read_to_end(&mut plaintext).now_or_never();
+    (plaintext, end.map(|end| end.map(drop).map_err(|error| error.kind())))
+}
+
+#[test]
+fn largest_records_fit_the_incomplete_data_limit() {
+    for version in versions() {
+        let (mut client, mut server) = connect(version);
+        let plaintext: Vec<u8> = (0..251).cycle().take(3 << 14).collect();
+        client.send(&plaintext);
+        assert_eq!(read(&mut server), (plaintext, None));
+    }
+}
+
+#[test]
+fn server_keeps_at_most_one_record_for_a_client_that_does_not_read() {
+    let (mut client, mut server) = connect(&TLS13);
+    let plaintext: Vec<u8> = (0..251).cycle().take(1 << 20).collect();
+    let mut rest = &plaintext[..];
+    assert!(server.write_all_buf(&mut rest).now_or_never().is_none());
+    let accepted = plaintext.len() - rest.len();
+    assert!(accepted <= SOCKET_BYTES + (18 << 10), "{accepted}");
+    assert!(server.flush().now_or_never().is_none());
+    let start = client.receive().unwrap();
+    server.flush().now_or_never().unwrap().unwrap();
+    assert_eq!([start, client.receive().unwrap()].concat(), plaintext[..accepted]);
+}
+
+#[test]
+fn client_pays_for_a_large_record_until_rustls_has_freed_it() {
+    let (mut client, mut server) = connect(&TLS13);
+    let account = MemoryBudget::unlimited().account(ShareKey::default());
+    server.buffers().charge_to(&account);
+    let records = [client.encrypt(&[1; 16 << 10]), client.encrypt(b"next")].concat();
+    let (last_byte, start) = records.split_last().unwrap();
+
+    client.send_bytes(start);
+    server.read_exact(&mut [0; 10]).now_or_never().unwrap().unwrap();
+    assert!(account.used() >= 28 << 10, "the record and its unread plaintext: {}", account.used());
+    assert_eq!(read(&mut server).0.len(), (16 << 10) - 10);
+    assert!(account.used() >= 16 << 10, "the next record keeps the buffer: {}", account.used());
+
+    client.send_bytes(&[*last_byte]);
+    assert_eq!(read(&mut server).0, b"next");
+    assert_eq!(account.used(), 0);
+}
+
+#[test]
+fn client_pays_for_a_record_that_it_does_not_read() {
+    let (mut client, mut server) = connect(&TLS13);
+    let account = MemoryBudget::unlimited().account(ShareKey::default());
+    server.buffers().charge_to(&account);
+    assert!(server.write_all(&vec![1; 1 << 20]).now_or_never().is_none());
+    assert!(account.used() >= 16 << 10, "{}", account.used());
+    client.receive().unwrap();
+    server.flush().now_or_never().unwrap().unwrap();
+    assert_eq!(account.used(), 0);
+}
