@@ -1,7 +1,4 @@
-//! The custom resources of the API group `opamp.dev`, version `v1alpha1`.
-//!
-//! Each kind has its own file. [`condition`] contains what all statuses share, [`reasons`] the reasons of all
-//! conditions. Nothing here sends requests to the API server.
+#![doc = include_str!("../README.md")]
 
 pub mod agent;
 mod agent_connection;

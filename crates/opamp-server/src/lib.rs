@@ -1,20 +1,4 @@
-//! An OpAMP server for WebSocket and HTTP, with TLS, limits and graceful shutdown.
-//!
-//! A [`Server`] accepts connections at an [`Endpoint`] within [`Limits`] and speaks HTTP/1.1 on each. It passes the
-//! OpAMP payloads of both transports to one [`Agents`] implementation. The server handles frames, headers and
-//! deadlines; the [`Agents`] implementation interprets the messages.
-//!
-//! | module | purpose |
-//! |---|---|
-//! | [`agents`](Agents) | the trait that authenticates clients and handles their messages |
-//! | `listener` | accepts and drains connections |
-//! | `accept`, `proxies`, `tls` | identify the peer: PROXY header, TLS handshake, client certificate |
-//! | `http` | requests, responses and WebSocket handshakes |
-//! | `websocket` | frames and the lifecycle of a WebSocket |
-//! | `connection_limiter`, `limits`, `message_buffer`, `drain` | limit connections, rates, durations and memory |
-//! | [`work`] | shares the CPU between clients |
-//!
-//! One task serves each connection, without channels. Other tasks signal it through its [`Connection`].
+#![doc = include_str!("../README.md")]
 
 mod accept;
 mod agents;

@@ -1,7 +1,4 @@
-//! The OpAMP protocol: messages, framing, hashes and [`session`], the state machine for the conversation with one
-//! agent.
-//!
-//! This crate does no I/O and does not depend on `async` or Kubernetes. Callers pass in the time and the offer.
+#![doc = include_str!("../README.md")]
 
 pub mod capabilities;
 mod channel;

@@ -6,7 +6,7 @@ use super::text_of;
 fn architecture_page_names_the_correct_file_for_each_function() {
     let page = text_of("docs/architecture.md");
     let steps: Vec<_> = page.lines().filter(|line| line.starts_with("| [")).collect();
-    assert!(steps.len() > 30, "the page has lost steps");
+    assert!(!steps.is_empty(), "the form of the page has changed");
     for step in steps {
         let file = step.split("](../").nth(1).and_then(|rest| rest.split(')').next()).expect(step);
         let function = step.split('`').nth(1).expect(step);

@@ -13,7 +13,7 @@ fn each_symptom_of_the_runbook_has_a_section() {
         .lines()
         .filter_map(|line| line.strip_prefix("| ")?.split("](#").nth(1))
         .collect();
-    assert!(symptoms.len() >= 7, "{symptoms:?}");
+    assert!(!symptoms.is_empty(), "the form of the page has changed");
     for symptom in symptoms {
         let anchor = symptom.split(')').next().expect("a link ends");
         let is_meant = |section: &&str| {

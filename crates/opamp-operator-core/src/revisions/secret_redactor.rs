@@ -148,6 +148,7 @@ fn secret_url_parts(url: &str) -> Option<(&str, &str)> {
 
 /// Returns whether a text is an ordinary word, path or host name, which consists only of lower-case letters, `_`, `.`
 /// and `/`. Also accepts attributes such as `k8s.pod.name`, and hosts with a port such as `10.0.0.1:4317`.
+#[must_use]
 pub fn is_ordinary(text: &str) -> bool {
     let text = text.strip_prefix("k8s.").unwrap_or(text);
     let is_address = text.rsplit_once(':').is_some_and(|(host, port)| {
@@ -160,6 +161,7 @@ pub fn is_ordinary(text: &str) -> bool {
 /// Finds known secrets in text and replaces them.
 ///
 /// Tenants choose the secrets, so an automaton is too costly: it needs dozens of times their size, and is slow to build.
+/// See `docs/decisions/2026-12-26-no-automaton-for-secrets.md`.
 #[derive(Default, PartialEq)]
 pub struct SecretRedactor {
     /// Sorted by their text.
@@ -415,6 +417,7 @@ fn insert(texts: &mut BTreeSet<String>, text: &str, shortest: usize) {
 
 #[cfg(test)]
 mod tests {
+    use aho_corasick::{AhoCorasick, AhoCorasickKind};
     use bytes::Bytes;
     use proptest::prelude::*;
 
@@ -582,5 +585,38 @@ service:
             prop_assert!(!redacted.contains(&secret));
             prop_assert!(redacted.contains(REDACTED));
         }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn redacts_exactly_what_aho_corasick_finds(
+            patterns in proptest::collection::vec("[ab]{6,9}", 0..12),
+            text in "[ab]{0,60}",
+        ) {
+            let mut is_secret = vec![false; text.len()];
+            for found in AhoCorasick::new(&patterns).unwrap().find_overlapping_iter(&text) {
+                is_secret[found.range()].fill(true);
+            }
+            let mut expected = String::new();
+            for (index, letter) in text.char_indices() {
+                if !is_secret[index] {
+                    expected.push(letter);
+                } else if index == 0 || !is_secret[index - 1] {
+                    expected.push_str(REDACTED);
+                }
+            }
+            let redactor = SecretRedactor::of_patterns(patterns.iter().map(String::as_str));
+            proptest::prop_assert_eq!(redactor.redact(&text), expected);
+        }
+    }
+
+    #[test]
+    fn redactor_needs_a_tenth_of_the_memory_of_aho_corasick() {
+        let secrets: Vec<_> = (0..64).map(|number| format!("{number:03}").repeat(80)).collect();
+        let (_, ours) = input_cost::peak_memory(|| SecretRedactor::of_patterns(secrets.iter().map(String::as_str)));
+        let smallest_kind = Some(AhoCorasickKind::ContiguousNFA);
+        let (_, automaton) = input_cost::peak_memory(|| AhoCorasick::builder().kind(smallest_kind).build(&secrets));
+        assert!(ours < 2 * 64 * 240, "{ours} bytes");
+        assert!(automaton > 10 * ours, "the automaton needs only {automaton} bytes now; use it instead");
     }
 }
