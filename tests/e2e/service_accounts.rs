@@ -6,7 +6,7 @@ use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Kind, Scenario,
+    Condition, Kind, Scenario,
     caller::{BOTH, Caller},
     remote_config,
     scripted::{full_report, new_uid, uid_text},
@@ -189,14 +189,26 @@ async fn service_account_limits_the_fleets_that_agent_attributes_can_select() {
     let guest = cluster.token((&cluster.shop, "collector"), &format!("opamp.dev/{}", scenario.namespace));
     let uid = new_uid();
     wait_for("the guest is known", SOON, async || {
-        let word = Caller::new(operator.listen, &ca).bearer(&guest).says(&full_report(&uid, "home"), BOTH[0]).await;
+        let word = Caller::new(operator.listen, &ca).bearer(&guest).says(&full_report(&uid, "guests"), BOTH[0]).await;
         if word.word() == "served" { Ok(()) } else { Err(word.word()) }
     })
     .await;
-    let liar = uid_text(&uid);
+
+    // The selector of home matches these attributes, but home does not admit the guest. An agent without a fleet has
+    // its object in the operator's namespace, so the test looks in all namespaces.
     scenario.fleet_counts("home", &[("matched", 0)], SOON).await;
-    let shown = scenario.get(Kind::Agent, &liar).await.unwrap_or_default();
-    assert_ne!(shown["status"]["fleet"], "home", "a guest says that it is of home, and is not");
+    let liar = new_uid();
+    let mut socket = Caller::new(operator.listen, &ca).bearer(&guest).websocket().await.expect("the guest connects");
+    socket.exchange(&full_report(&liar, "home")).await;
+    let name = format!("--field-selector=metadata.name={}", uid_text(&liar));
+    let shown = wait_for("the operator has written the status of the guest", SOON, async || {
+        let list = scenario.cluster.kubectl(&["get", "agents.opamp.dev", "-A", "-o", "json", &name], "");
+        let shown = serde_json::from_str::<Value>(&list).expect("a list")["items"][0].clone();
+        if Condition::of(&shown, "Matched").status.is_empty() { Err(list) } else { Ok(shown) }
+    })
+    .await;
+    assert!(Condition::of(&shown, "Matched").is("False", "NoFleetSelects"), "{shown}");
+    assert_eq!(shown["metadata"]["namespace"], scenario.system, "{shown}");
 
     let member = new_uid();
     let caller = Caller::new(operator.listen, &ca).bearer(&guest);
