@@ -1,9 +1,11 @@
 //! Connects agents to a server, and measures the server's memory for an idle agent and its CPU time for a heartbeat.
 //!
-//! Each agent sends its next heartbeat as soon as it has the reply to the last one.
+//! Each agent sends its next heartbeat as soon as it has the reply to the last one. With `--large-messages`, agents
+//! exchange two large messages instead, and only the memory is measured.
 
 use std::{
     cell::Cell,
+    collections::BTreeMap,
     fs,
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
@@ -14,7 +16,14 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, ValueEnum};
-use opamp::{InstanceUid, messages::AgentToServer};
+use futures::{SinkExt as _, StreamExt as _};
+use opamp::{
+    InstanceUid,
+    messages::{
+        AgentConfigFile, AgentConfigMap, AgentDescription, AgentToServer, AnyValue, EffectiveConfig, KeyValue,
+        RemoteConfigStatus, RemoteConfigStatuses, ServerToAgent, any_value::Value,
+    },
+};
 use prost::Message as _;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject as _};
@@ -23,9 +32,13 @@ use tokio::{
     net::TcpSocket,
     sync::Semaphore,
     task::{JoinSet, LocalSet},
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 use tokio_rustls::TlsConnector;
+use tokio_tungstenite::{
+    WebSocketStream,
+    tungstenite::{Message, protocol::Role},
+};
 
 /// The capabilities of a collector under the supervisor.
 const CAPABILITIES: u64 = 0x1fff;
@@ -35,6 +48,14 @@ const CONNECTING: usize = 64;
 const IDLE_INTERVAL: Duration = Duration::from_secs(20);
 /// Time until all agents have begun to send.
 const WARM_UP: Duration = Duration::from_millis(500);
+/// What precedes each OpAMP message on a WebSocket.
+const HEADER: [u8; 1] = [0];
+/// Bytes of the effective configuration in a large message. The operator keeps only its hash.
+const REPORT_SIZE: usize = 32_000;
+/// Bytes that the server's offer must have at least.
+const OFFER_SIZE: usize = 16_000;
+/// Time for the large messages of one agent. They take a millisecond, unless the server has nothing to offer.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Parser)]
 struct Arguments {
@@ -57,6 +78,12 @@ struct Arguments {
     /// Seconds of heartbeats.
     #[arg(long, default_value_t = 8)]
     heartbeats: u64,
+    /// Each agent sends 32 kB and receives 16 kB over a WebSocket. Prints only the memory.
+    #[arg(long)]
+    large_messages: bool,
+    /// With `--large-messages`: agents that do the same before the measurement, and stay connected.
+    #[arg(long, default_value_t = 500)]
+    first_group: usize,
 }
 
 #[derive(Clone, Copy, Eq, PartialEq, ValueEnum)]
@@ -78,6 +105,7 @@ struct Agent {
 }
 
 impl Agent {
+    /// Connects, and sends the first report.
     async fn connect(arguments: &Arguments, tls: Option<&TlsConnector>, number: usize) -> anyhow::Result<Self> {
         let socket = TcpSocket::new_v4()?;
         // The server limits the share of each address.
@@ -93,7 +121,11 @@ impl Agent {
         if agent.transport == Transport::Websocket {
             agent.upgrade().await?;
         }
-        agent.heartbeat().await?;
+        if arguments.large_messages {
+            timeout(EXCHANGE_TIMEOUT, agent.exchange_large_messages()).await.context("the server offers nothing")??;
+        } else {
+            agent.heartbeat().await?;
+        }
         Ok(agent)
     }
 
@@ -106,14 +138,46 @@ impl Agent {
         Ok(())
     }
 
-    async fn heartbeat(&mut self) -> anyhow::Result<()> {
+    fn next_message(&mut self) -> AgentToServer {
         self.sequence_num += 1;
-        let message = AgentToServer {
+        AgentToServer {
             instance_uid: self.uid.as_bytes().to_vec().into(),
             sequence_num: self.sequence_num,
             capabilities: CAPABILITIES,
             ..AgentToServer::default()
+        }
+    }
+
+    /// Reports a large effective configuration, receives a large offer, and says that it has applied the offer.
+    async fn exchange_large_messages(&mut self) -> anyhow::Result<()> {
+        let report = AgentToServer {
+            agent_description: Some(description()),
+            effective_config: Some(large_effective_config()),
+            ..self.next_message()
         };
+        let mut applied = self.next_message();
+        let mut socket = WebSocketStream::from_raw_socket(&mut self.stream, Role::Client, None).await;
+
+        send(&mut socket, &report).await?;
+        let offer = loop {
+            if let Some(offer) = receive(&mut socket).await?.remote_config {
+                break offer;
+            }
+        };
+        ensure!(offer.encoded_len() >= OFFER_SIZE, "the offer has only {} bytes", offer.encoded_len());
+        applied.remote_config_status = Some(RemoteConfigStatus {
+            last_remote_config_hash: offer.config_hash,
+            status: RemoteConfigStatuses::Applied.into(),
+            ..RemoteConfigStatus::default()
+        });
+        send(&mut socket, &applied).await?;
+        receive(&mut socket).await?;
+        Ok(())
+    }
+
+    /// Writes the frame itself, because a WebSocket library would be slower than the server that it measures.
+    async fn heartbeat(&mut self) -> anyhow::Result<()> {
+        let message = self.next_message();
         let mut request = match self.transport {
             // A final binary frame. A mask of zeros leaves the payload as it is. The last zero is OpAMP's header.
             Transport::Echo | Transport::Websocket => {
@@ -145,6 +209,30 @@ impl Agent {
             length => Ok(buffer[..length].to_vec()),
         }
     }
+}
+
+async fn send(socket: &mut WebSocketStream<impl Stream>, message: &AgentToServer) -> anyhow::Result<()> {
+    let frame = [&HEADER[..], &message.encode_to_vec()].concat();
+    Ok(socket.send(Message::binary(frame)).await?)
+}
+
+async fn receive(socket: &mut WebSocketStream<impl Stream>) -> anyhow::Result<ServerToAgent> {
+    let frame = socket.next().await.context("the server has closed the connection")??.into_data();
+    let reply = ServerToAgent::decode(frame.strip_prefix(&HEADER).context("the reply has no header")?)?;
+    ensure!(reply.error_response.is_none(), "refused: {:?}", reply.error_response);
+    Ok(reply)
+}
+
+fn description() -> AgentDescription {
+    let value = AnyValue { value: Some(Value::StringValue("otelcol".into())) };
+    let name = KeyValue { key: "service.name".into(), value: Some(value) };
+    AgentDescription { identifying_attributes: vec![name], ..AgentDescription::default() }
+}
+
+fn large_effective_config() -> EffectiveConfig {
+    let body = format!("padding: {}", "x".repeat(REPORT_SIZE));
+    let file = AgentConfigFile { body: body.into(), content_type: "text/yaml".into(), ..AgentConfigFile::default() };
+    EffectiveConfig { config_map: Some(AgentConfigMap { config_map: BTreeMap::from([("base.yaml".into(), file)]) }) }
 }
 
 /// Returns the memory of a process in bytes, without files.
@@ -188,7 +276,33 @@ async fn idle(agents: &mut [Agent], until: Instant) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn measure(arguments: Arc<Arguments>, tls: Option<TlsConnector>) -> anyhow::Result<()> {
+/// Prints the bytes that one more idle agent costs after its large messages.
+///
+/// The first group pays for what the server allocates once. Agents take turns, so that the result does not contain the
+/// buffers of many messages at once, which an allocator may keep.
+async fn measure_after_large_messages(arguments: &Arguments, tls: Option<&TlsConnector>) -> anyhow::Result<()> {
+    ensure!(arguments.transport == Transport::Websocket, "--large-messages needs --transport websocket");
+    let mut agents = Vec::new();
+    let mut add_group = async |count| {
+        for number in 0..count {
+            agents.push(Agent::connect(arguments, tls, number).await?);
+        }
+        // An allocator returns free memory only while the program runs, so the agents send a heartbeat at half time.
+        for _ in 0..2 {
+            idle(&mut agents, Instant::now() + Duration::from_secs(arguments.idle) / 2).await?;
+        }
+        memory(arguments.pid)
+    };
+    let before = add_group(arguments.first_group).await?;
+    let after = add_group(arguments.agents).await?;
+    #[expect(clippy::cast_precision_loss, reason = "a few thousand agents")]
+    let count = arguments.agents as f64;
+    println!("{:.0}", (after - before) / count);
+    Ok(())
+}
+
+/// Prints the microseconds of CPU time for a heartbeat, and the bytes for an idle agent.
+async fn measure_heartbeats(arguments: Arc<Arguments>, tls: Option<TlsConnector>) -> anyhow::Result<()> {
     let pid = arguments.pid;
     let before = memory(pid)?;
     let mut agents = connect_all(&arguments, tls).await?;
@@ -228,5 +342,9 @@ async fn main() -> anyhow::Result<()> {
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         anyhow::Ok(TlsConnector::from(Arc::new(config.with_root_certificates(roots).with_no_client_auth())))
     });
-    LocalSet::new().run_until(measure(Arc::new(arguments), tls.transpose()?)).await
+    let tls = tls.transpose()?;
+    if arguments.large_messages {
+        return measure_after_large_messages(&arguments, tls.as_ref()).await;
+    }
+    LocalSet::new().run_until(measure_heartbeats(Arc::new(arguments), tls)).await
 }
