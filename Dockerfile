@@ -1,4 +1,4 @@
-# The operator's image: one static binary.
+# The operator's image: one static binary, and the licences of the operator and of the glibc in it.
 #   docker build -t localhost/opamp-operator:0.1.0 .
 # After `make dist`, the option `--build-context binary=dist` uses that binary and skips the first two stages.
 FROM docker.io/library/rust:1.95.0-bookworm@sha256:6258907abe69656e41cd992e0b705cdcfabcbbe3db374f92ed2d47121282d4a1 AS build
@@ -7,10 +7,11 @@ COPY . .
 RUN make dist
 
 FROM scratch AS binary
-COPY --from=build /src/dist/opamp-operator /
+COPY --from=build /src/dist/ /
 
 FROM scratch
-LABEL org.opencontainers.image.title=opamp-operator org.opencontainers.image.licenses=Apache-2.0
+LABEL org.opencontainers.image.title=opamp-operator org.opencontainers.image.licenses="Apache-2.0 AND LGPL-2.1-or-later"
+COPY --from=binary /licenses /licenses
 COPY --from=binary /opamp-operator /opamp-operator
 USER 65532:65532
 ENTRYPOINT ["/opamp-operator"]

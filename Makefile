@@ -9,14 +9,62 @@ CARGO ?= cargo
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 # The one binary of the image and the end-to-end tests.
 OPERATOR := $(CURDIR)/dist/opamp-operator
+# Helm and the other programs of the tests, in the user's cache. A nested make keeps PATH as it is.
+PROGRAMS := $(shell tests/programs.sh --path)
+export PATH := $(PROGRAMS):$(subst $(PROGRAMS):,,$(PATH))
+# The soft limit is often 1,024, and tests that run at the same time share it.
+RAISE_FILE_LIMIT := ulimit -Sn hard
 
 .PHONY: help
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
+.PHONY: check
+check: fmt clippy unit ## Check format and lints, and run the unit tests: the loop while you work
+
+# Many tests measure time. So everything is compiled first, and then one group of tests runs at a time, the fastest first.
+.PHONY: test
+test: tools fmt ## Run all checks and tests that need no root and no system packages
+	@$(call stage,Fetching and compiling; the first run takes long,$(SIDE_BY_SIDE) programs dist lint-and-compile)
+	@$(call stage,Unit tests and examples in the documentation,generated unit doctests)
+	@$(call stage,Packages and chart,package-files agents chart)
+	@$(call stage,Tests with a real API server,integration)
+	@$(call stage,Tests with real agents,e2e)
+	@echo '== make test has passed'
+
+.PHONY: test-system
+test-system: system-tools ## Test the image, real pods and the live page; needs buildah, Chromium, and root or KIND=name
+	@$(call stage,The image in real pods,pods)
+	@$(call stage,The live page in a browser,browser)
+	@echo '== make test-system has passed'
+
+# Prints a title, and makes targets.
+stage = echo "== $$(date +%T) $(1)" && $(MAKE) $(2)
+# Downloads wait for the network, and the last step of `dist` uses one core for minutes. The other jobs use that time.
+# With a number of jobs, cargo would also keep to that number. Several progress bars would overwrite each other.
+SIDE_BY_SIDE := --jobs CARGO_TERM_PROGRESS_WHEN=never
+
+# These steps share one target folder, so cargo runs only one at a time.
+.PHONY: lint-and-compile
+lint-and-compile:
+	@$(MAKE) clippy
+	@$(MAKE) doc
+	cargo test --locked --workspace --no-run
+	@$(MAKE) plugin
+
 .PHONY: tools
-tools: ## List missing tools, and how to install them
+tools: ## List what this machine lacks for `make test`, and how to get it
 	@tests/tools.sh
+
+.PHONY: system-tools
+system-tools: ## The same for `make test-system`; as root, install it with apt
+	@tests/tools.sh system
+
+.PHONY: programs
+programs: ## Fetch or build all programs that the tests run, into ~/.cache/opamp-operator
+	@tests/programs.sh helm actionlint kubernetes promtool
+	@tests/controlplane/certmanager.sh > /dev/null
+	@tests/e2e/clients.sh > /dev/null
 
 .PHONY: build
 build: ## Build the operator without optimisation
@@ -34,19 +82,35 @@ ifndef OPAMP_OPERATOR_BIN
 	$(CARGO) rustc --profile dist --locked --bin opamp-operator -- -C target-feature=+crt-static
 endif
 	install -D '$(or $(OPAMP_OPERATOR_BIN),$(TARGET_DIR)/dist/opamp-operator)' '$(OPERATOR)'
+	install -D -m 644 -t dist/licenses LICENSE licenses/glibc.txt
 
 .PHONY: image
-image: dist ## Build the image dist/image.tar with buildah; check that a second build is identical
+image: dist ## Build the image dist/image.tar with buildah (OPAMP_IMAGE=file: use this one)
+ifdef OPAMP_IMAGE
+	cp '$(OPAMP_IMAGE)' dist/image.tar
+else
 	tests/delivery/images.sh operator
+endif
+
+.PHONY: reproducible
+reproducible: image ## Compile everything a second time, and check that binary and image are the same
+	tests/delivery/rebuild.sh
+
+LIBRARIES := $(addprefix --package ,opamp opamp-server opamp-operator-api opamp-operator-core)
+
+.PHONY: package
+package: ## Package the library crates, and compile each package
+	cargo package --locked $(LIBRARIES)
+
+# For `make test`: the packages would compile all dependencies again, and a developer has changes that are not committed.
+.PHONY: package-files
+package-files:
+	cargo package --locked --no-verify --allow-dirty $(LIBRARIES)
 
 .PHONY: demo
 demo: ## Run the operator with twenty agents on a local control plane (ONCE=1: exit at the end; CLUSTER=<context>: use this cluster)
 	@tests/tools.sh demo
 	@ONCE='$(ONCE)' CLUSTER='$(CLUSTER)' tests/demo/demo.sh
-
-# The fastest checks run first.
-.PHONY: test
-test: tools fmt clippy generated unit doc agents chart integration pods e2e ## Run all checks: format, lints, generated files, all tests
 
 .PHONY: fmt
 fmt: ## Check the format
@@ -61,11 +125,13 @@ clippy: ## Run the linter
 .PHONY: generated
 generated: ## Check that the generated files are up to date
 	cargo test --locked --workspace --lib tests::generated
+	@tests/programs.sh helm
 	config/generate.sh --check
 
 .PHONY: generate
 generate: ## Generate crds/, the reference, the flags in the chart, and the manifests in config/
 	UPDATE_GENERATED=1 cargo test --locked --workspace --lib tests::generated
+	@tests/programs.sh helm
 	config/generate.sh
 
 # The same cases in every run, so that everyone can reproduce a failure. `make unit PROPTEST_RNG_SEED=$$RANDOM` tests other cases.
@@ -73,7 +139,11 @@ export PROPTEST_RNG_SEED ?= 20261129
 
 .PHONY: unit
 unit: ## Run unit and property tests
-	cargo test --locked --workspace --lib --bins
+	$(RAISE_FILE_LIMIT) && cargo test --locked --workspace --lib --bins
+
+.PHONY: doctests
+doctests: ## Run the examples in the documentation and in the READMEs of the crates
+	cargo test --locked --workspace --doc
 
 # The copy of Cargo.lock selects the operator's versions of all dependencies.
 .PHONY: fuzz
@@ -92,33 +162,43 @@ agents: ## Vet and test the Go agents against opamp-go's own server
 	cd tests/e2e/agents && go vet ./... && go test -timeout 2m ./...
 
 .PHONY: controlplane
-controlplane: ## Build etcd, kube-apiserver and kube-controller-manager if they are missing
-	@tests/controlplane/build.sh
+controlplane: ## Fetch or build etcd, kube-apiserver and kube-controller-manager if they are missing
+	@tests/programs.sh kubernetes
 
 .PHONY: chart
-chart: controlplane ## Test the chart, the alerts, the dashboard, the GitOps files, the krew manifest and the release workflow
+chart: controlplane ## Test the chart, the alerts, the dashboard, the GitOps files, the krew manifest and the workflows
+	@tests/programs.sh helm actionlint promtool
 	actionlint .github/workflows/*.yaml
 	cd tests/delivery && go vet ./... && go test -count 1 -skip TestLifeCycle ./...
 
 .PHONY: pods
-pods: image plugin ## Test install, upgrade, rollback and uninstall in real pods; needs root (KIND=name: use this empty kind cluster)
+pods: controlplane image plugin ## Test install, upgrade, rollback and uninstall in real pods; needs root (KIND=name: use this empty kind cluster)
+	@tests/programs.sh helm
 	KIND='$(KIND)' tests/delivery/pods.sh
 
 .PHONY: integration
 integration: controlplane ## Run tests with a real API server (OPAMP_TEST_KUBECONFIG=file: use this cluster)
-	cargo test --locked --workspace --test integration
+	$(RAISE_FILE_LIMIT) && cargo test --locked --workspace --test integration
+
+# Runs the end-to-end tests that a filter selects. The harness decides how many of them run at the same time.
+end_to_end = clients=$$(tests/e2e/clients.sh) && eval "$$clients" && $(RAISE_FILE_LIMIT) && \
+  OPAMP_OPERATOR_BIN='$(OPERATOR)' cargo test --locked --workspace --test e2e -- --nocapture --test-threads 200 $(1)
+BROWSER_TESTS := ui::
 
 .PHONY: e2e
 e2e: controlplane dist plugin ## Run end-to-end tests with real agents, about 15 minutes (TEST=name: only these tests)
 	tests/controlplane/certmanager.sh > /dev/null
-	clients=$$(tests/e2e/clients.sh) && eval "$$clients" && \
-	  OPAMP_OPERATOR_BIN='$(OPERATOR)' cargo test --locked --workspace --test e2e -- --nocapture --test-threads 200 $(TEST)
+	$(call end_to_end,--skip $(BROWSER_TESTS) $(TEST))
+
+.PHONY: browser
+browser: controlplane dist ## Run the end-to-end tests of the live page; needs Chromium
+	$(call end_to_end,$(BROWSER_TESTS))
 
 .PHONY: bench
-bench: controlplane dist ## Measure CPU and memory per agent, compared with a plain echo server (needs two idle cores, five minutes)
+bench: controlplane dist ## Measure CPU and memory per agent, beside opamp-go's server; needs two idle cores for five minutes (ROWS=word: only these rows)
 	cargo build --locked --release -p opamp-bench
-	OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(TARGET_DIR)/release)/' tests/bench/run.sh
-	$(MAKE) e2e TEST=memory::websocket_agent
+	go -C tests/e2e/agents build -trimpath -o '$(abspath $(TARGET_DIR)/release)/opamp-go-server' ./server
+	ROWS='$(ROWS)' OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(TARGET_DIR)/release)/' tests/bench/run.sh
 
 .PHONY: deny
 deny: ## Check licences, sources and advisories of dependencies (needs cargo-deny)

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds image archives with buildah, which needs no container engine.
-#   images.sh operator       dist/image.tar from dist/opamp-operator; checks that the build is reproducible
+#   images.sh operator       dist/image.tar from dist/opamp-operator
 #   images.sh tests FOLDER   the other images of the pod test
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -19,14 +19,7 @@ operator() {
   local name size
   name=localhost/opamp-operator:$(dist/opamp-operator version | cut -d' ' -f2)
   mkdir "$work/context"
-  for archive in "$work/first.tar" dist/image.tar; do
-    # Each build gets empty storage, and a binary with another modification time.
-    buildah rmi --all > /dev/null
-    touch -d "@$RANDOM" dist/opamp-operator
-    build "$archive" "$name" --pull-never --build-context binary="$PWD/dist" --file "$PWD/Dockerfile" "$work/context"
-  done
-  touch dist/opamp-operator
-  cmp "$work/first.tar" dist/image.tar || fail "two builds of the image differ"
+  build dist/image.tar "$name" --pull-never --build-context binary="$PWD/dist" --file "$PWD/Dockerfile" "$work/context"
   size=$(stat -c %s dist/image.tar)
   echo "dist/image.tar: $name, $size bytes, $(gzip -c dist/image.tar | wc -c) compressed"
 }
