@@ -10,10 +10,48 @@ defaults:
   run:
     shell: bash
 env:
-  HELM_VERSION: v4.2.0
+  CARGO_INCREMENTAL: "0"
 
 jobs:
-  operator:
+  # No test and no dependency of a test runs here, so none can change the files.
+  build:
+    strategy:
+      matrix:
+        include:
+        - {arch: amd64, runner: ubuntu-24.04}
+        - {arch: arm64, runner: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+    - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+      with: {persist-credentials: false}
+    - name: Compare the tag with the version
+      if: github.event_name == 'push'
+      run: 'grep -Fx "version: ${GITHUB_REF_NAME#v}" charts/opamp-operator/Chart.yaml'
+    - name: Install tools
+      run: |
+        sudo apt-get update
+        sudo apt-get install -y buildah
+        cargo install --locked cargo-auditable
+    - name: Build binary and image twice, and compare them
+      run: make reproducible CARGO='cargo auditable'
+    - name: Collect the files
+      run: |
+        install -D dist/opamp-operator out/release/opamp-operator-linux-${{ matrix.arch }}
+        cp dist/image.tar out/image-${{ matrix.arch }}.tar
+    - uses: anchore/sbom-action@f8bdd1d8ac5e901a77a92f111440fdb1b593736b # v0.20.6
+      with:
+        image: docker-archive:dist/image.tar
+        format: cyclonedx-json
+        output-file: out/release/opamp-operator-linux-${{ matrix.arch }}.cdx.json
+        upload-artifact: false
+        upload-release-assets: false
+    - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+      with: {name: "operator-${{ matrix.arch }}", path: out}
+
+  # Tests copies of the files that `publish` takes from `build`.
+  test:
+    needs: build
     strategy:
       matrix:
         include:
@@ -22,47 +60,27 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
-    - uses: actions/checkout@v5
+    - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
       with: {persist-credentials: false}
-    - name: Compare the tag with the version
-      if: github.event_name == 'push'
-      run: 'grep -Fx "version: ${GITHUB_REF_NAME#v}" charts/opamp-operator/Chart.yaml'
-    - uses: actions/setup-go@v6
-      with: {go-version: "1.26", cache: false}
-    - uses: azure/setup-helm@v4
-      with: {version: "${{ env.HELM_VERSION }}"}
-    - uses: helm/kind-action@v1
-      with: {cluster_name: opamp}
-    - name: Install tools
+    - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0 # v5.0.0
+      with: {name: "operator-${{ matrix.arch }}", path: "${{ runner.temp }}/built"}
+    - name: Use these files instead of building them
       run: |
-        sudo apt-get update
-        sudo apt-get install -y buildah prometheus
-        go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
-        cargo install --locked cargo-auditable
-    - run: make test KIND=opamp CARGO='cargo auditable'
-    - name: Collect the tested files
-      run: |
-        install -D dist/opamp-operator out/release/opamp-operator-linux-${{ matrix.arch }}
-        cp dist/image.tar out/image-${{ matrix.arch }}.tar
-    - uses: anchore/sbom-action@v0
-      with:
-        image: docker-archive:dist/image.tar
-        format: cyclonedx-json
-        output-file: out/release/opamp-operator-linux-${{ matrix.arch }}.cdx.json
-        upload-artifact: false
-        upload-release-assets: false
-    - uses: actions/upload-artifact@v4
-      with: {name: "operator-${{ matrix.arch }}", path: out}
+        binary=$RUNNER_TEMP/built/release/opamp-operator-linux-${{ matrix.arch }}
+        chmod +x "$binary"
+        echo "OPAMP_OPERATOR_BIN=$binary" >> "$GITHUB_ENV"
+        echo "OPAMP_IMAGE=$RUNNER_TEMP/built/image-${{ matrix.arch }}.tar" >> "$GITHUB_ENV"
+    - uses: ./.github/actions/test
 
   # The tests replace the first stages of the Dockerfile. Users run them.
   dockerfile:
     runs-on: ubuntu-24.04
     steps:
-    - uses: actions/checkout@v5
+    - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
       with: {persist-credentials: false}
     - run: docker build -t opamp-operator . && docker run --rm opamp-operator version
 
-  # The plugin uses the operator's library, which compiles only for Unix.
+  # The plugin handles signals, so it compiles only for Unix.
   plugin:
     strategy:
       matrix:
@@ -73,38 +91,41 @@ jobs:
         - {platform: darwin-arm64, runner: macos-15}
     runs-on: ${{ matrix.runner }}
     env:
-      # On Linux, a static binary also runs with an older glibc.
+      # On Linux, a static binary also runs with an older glibc. It contains glibc, so its archive has the notice.
       FLAGS: ${{ startsWith(matrix.platform, 'linux') && '-Ctarget-feature=+crt-static' || '' }}
     steps:
-    - uses: actions/checkout@v5
+    - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
       with: {persist-credentials: false}
     - name: Build the plugin
       run: |
         cargo rustc --release --locked -p kubectl-opamp --bin kubectl-opamp -- ${FLAGS:+"$FLAGS"}
         target/release/kubectl-opamp --help
         mkdir -p out/release
-        tar -czf out/release/kubectl-opamp-${{ matrix.platform }}.tar.gz LICENSE -C target/release kubectl-opamp
-    - uses: actions/upload-artifact@v4
+        tar -czf out/release/kubectl-opamp-${{ matrix.platform }}.tar.gz LICENSE ${FLAGS:+"licenses/glibc.txt"} -C target/release kubectl-opamp
+    - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
       with: {name: "plugin-${{ matrix.platform }}", path: out}
 
   publish:
     if: github.event_name == 'push'
-    needs: [operator, dockerfile, plugin]
+    needs: [test, dockerfile, plugin]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
       packages: write
       id-token: write # cosign signs with the identity of this workflow
     steps:
-    - uses: actions/checkout@v5
+    - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
       with: {persist-credentials: false}
-    - uses: actions/download-artifact@v5
+    - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0 # v5.0.0
       with: {path: out, merge-multiple: true}
-    - uses: azure/setup-helm@v4
-      with: {version: "${{ env.HELM_VERSION }}"}
-    - uses: sigstore/cosign-installer@v3
-    - uses: docker/login-action@v3
-      with: {registry: ghcr.io, username: "${{ github.actor }}", password: "${{ github.token }}"}
+    - uses: azure/setup-helm@1a275c3b69536ee54be43f2070a358922e12c8d4 # v4.3.1
+      with: {version: v4.2.0}
+    - uses: sigstore/cosign-installer@d58896d6a1865668819e1d91763c7751a165e159 # v3.9.2
+    # buildah, cosign and Helm read the credentials of Docker.
+    - name: Log in to the registry
+      env:
+        TOKEN: ${{ github.token }}
+      run: docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
     - name: Publish and sign the image
       run: |
         repository=ghcr.io/${GITHUB_REPOSITORY,,}
@@ -127,6 +148,8 @@ jobs:
         GH_TOKEN: ${{ github.token }}
       run: |
         ../../config/krew/manifest.sh "$GITHUB_REF_NAME" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" . > opamp.yaml
+        cp ../../LICENSE .
+        cp ../../licenses/glibc.txt LICENSE-glibc.txt
         sha256sum -- * > SHA256SUMS
         cosign sign-blob --yes --bundle SHA256SUMS.bundle SHA256SUMS
         gh release create "$GITHUB_REF_NAME" --verify-tag --notes "Image: $IMAGE. CHANGELOG.md lists the changes." ./*
