@@ -74,11 +74,11 @@ fn disconnected_at(agent: &AgentSummary) -> Option<Timestamp> {
 /// object wins, so that all replicas choose the same one.
 #[must_use]
 pub fn valid_object(objects: &[Arc<AgentSummary>]) -> Option<&Arc<AgentSummary>> {
-    let is_decided = |object: &AgentSummary| object.access.is_some() && object.epoch() > 0;
+    let is_decided = |object: &AgentSummary| object.access.is_some() && object.is_claimed();
     objects.iter().max_by(|one, other| {
         is_decided(one)
             .cmp(&is_decided(other))
-            .then_with(|| one.epoch().cmp(&other.epoch()))
+            .then_with(|| one.claim_epoch().cmp(&other.claim_epoch()))
             .then_with(|| one.access.is_some().cmp(&other.access.is_some()))
             .then_with(|| other.created.cmp(&one.created))
             .then_with(|| other.namespace.cmp(&one.namespace))

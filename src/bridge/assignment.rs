@@ -182,7 +182,7 @@ impl AgentAssignment {
             }
         }
         if let Some(last_offered) = lag {
-            self.skipped_fleet_epoch = last_offered.epoch;
+            self.skipped_fleet_epoch = last_offered.rollout_epoch;
         }
         self.debounced_since = None;
         // Replace the value even if both show the same, so that the previous state of the fleet is released.
@@ -219,8 +219,8 @@ impl AgentAssignment {
     pub fn is_behind(&self, last_offered: &RevisionSummary) -> bool {
         self.assigned().is_some_and(|(fleet, epoch, _)| {
             *fleet.uid == *last_offered.fleet_uid
-                && epoch < last_offered.epoch
-                && self.skipped_fleet_epoch < last_offered.epoch
+                && epoch < last_offered.rollout_epoch
+                && self.skipped_fleet_epoch < last_offered.rollout_epoch
         })
     }
 

@@ -79,7 +79,7 @@ impl RemoteSession {
     /// Returns the remote session that wrote the status of an object. The local session began at `local_since`.
     pub fn of(object: &AgentSummary, owner: &HolderIdentity, local_since: Timestamp) -> Option<Self> {
         let remote = object.connection.as_ref().filter(|_| !is_written_by(object, owner))?;
-        let id = (&remote.replica, &remote.incarnation, remote.epoch, remote.since.as_second());
+        let id = (&remote.replica, &remote.incarnation, remote.claim_epoch, remote.since.as_second());
         Some(Self {
             id: BuildHasherDefault::<DefaultHasher>::default().hash_one(id),
             is_older: start_order(remote.since, &remote.replica) < start_order(local_since, &owner.replica),

@@ -47,7 +47,7 @@ pub(super) async fn run(context: &Context) {
     tokio::join!(observe, publish);
 }
 
-/// The last refusal of each agent: the pod's UID, the revision, and the epoch of its assignment. An agent cannot change
+/// The last refusal of each agent: the pod's UID, the revision, and the rollout epoch of its assignment. An agent cannot change
 /// any of them, so it cannot cause further Events.
 #[derive(Default)]
 struct ReportedRefusals(HashMap<InstanceUid, (String, Arc<str>, i64)>);
@@ -57,7 +57,7 @@ impl ReportedRefusals {
     fn record(&mut self, agent: &AgentSummary) -> Option<(ObjectReference, Transition)> {
         let OfferProgress::Refused(refusal) = &agent.progress else { return None };
         let (pod, revision, fleet) = (agent.pod()?, agent.revision.as_ref()?, agent.fleet.as_ref()?);
-        let key = (pod.uid.clone(), Arc::clone(&revision.hash), revision.epoch);
+        let key = (pod.uid.clone(), Arc::clone(&revision.hash), revision.rollout_epoch);
         if self.0.insert(agent.uid, key.clone()) == Some(key) {
             return None;
         }

@@ -179,7 +179,7 @@ fn deviation(agent: &AgentSummary, offered: Option<&str>) -> Option<CellState> {
     } else if !has_revision || agent.progress != OfferProgress::Applied {
         Some(CellState::Applying)
     } else {
-        (!agent.accepts_remote_config).then_some(CellState::Unmanaged)
+        (!agent.accepts_remote_config()).then_some(CellState::Unmanaged)
     }
 }
 

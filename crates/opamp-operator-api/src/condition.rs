@@ -22,6 +22,16 @@ pub enum ConditionStatus {
 }
 
 impl ConditionStatus {
+    /// Returns the status of a condition. Any value other than `True` and `False` is `Unknown`.
+    #[must_use]
+    pub fn of(condition: &Condition) -> Self {
+        match condition.status.as_str() {
+            "True" => Self::True,
+            "False" => Self::False,
+            _ => Self::Unknown,
+        }
+    }
+
     /// Returns the value of `status` in a condition.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -136,6 +146,12 @@ pub fn with_warnings(message: String, warnings: &[String]) -> String {
 #[must_use]
 pub fn find(conditions: &[Condition], condition: ConditionType) -> Option<&Condition> {
     conditions.iter().find(|candidate| candidate.type_ == condition.as_str())
+}
+
+/// Returns whether the list contains this condition with the status `True`.
+#[must_use]
+pub fn is_true(conditions: &[Condition], condition: ConditionType) -> bool {
+    find(conditions, condition).map(ConditionStatus::of) == Some(ConditionStatus::True)
 }
 
 /// Returns the schema of a list of conditions. The schema of the generated type has neither limits nor descriptions.

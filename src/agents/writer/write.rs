@@ -111,8 +111,8 @@ impl AgentWrite<'_> {
             .filter(|object| Some(&*object.namespace) != missing_in)
             // Any user can create an object of this name in their own namespace. Until a session has claimed it, it
             // says nothing about the agent.
-            .filter(|object| object.epoch() > 0 || *object.namespace == *view.namespace)
-            .max_by_key(|object| (object.epoch(), *object.namespace == *view.namespace));
+            .filter(|object| object.is_claimed() || *object.namespace == *view.namespace)
+            .max_by_key(|object| (object.claim_epoch(), *object.namespace == *view.namespace));
         if let Some(object) = existing {
             *self.object = AcknowledgedAgent::unread(&object.namespace, self.object.highest_epoch());
         } else if missing_in.is_some() && !view.is_connected() || !self.reserve_object(view) {

@@ -220,7 +220,7 @@ impl AgentState {
     /// Returns the namespace of the agent's object if a session has claimed it. Any user can create an unclaimed object
     /// in their own namespace, and must not get the agent's status that way.
     fn claimed_namespace(&self) -> Option<&str> {
-        self.object.as_ref().filter(|object| object.epoch() > 0).map(|object| &*object.namespace)
+        self.object.as_ref().filter(|object| object.is_claimed()).map(|object| &*object.namespace)
     }
 
     /// Returns the requests of users in the agent's object.

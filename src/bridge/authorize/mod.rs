@@ -121,7 +121,8 @@ impl AuthorizationRequest<'_> {
             return Err(UidConflict::CertificateInUse);
         }
         // Another pod of the account must not take over while the agent reconnects with its first certificate.
-        if is_holder && !is_own && self.objects.iter().any(|it| it.pod().is_some() && it.accepts_connection_settings) {
+        if is_holder && !is_own && self.objects.iter().any(|it| it.pod().is_some() && it.accepts_connection_settings())
+        {
             return Err(UidConflict::OtherIdentity);
         }
         let client = EnrollingClient::from(self.principal);
@@ -135,7 +136,7 @@ impl AuthorizationRequest<'_> {
     /// Returns whether the agent uses its own certificate and that certificate is still valid.
     fn has_valid_certificate(&self) -> bool {
         let is_written = self.objects.iter().any(|object| {
-            object.epoch() > 0
+            object.is_claimed()
                 && object.certificate.as_ref().is_some_and(|certificate| certificate.is_exclusive(self.now))
         });
         let is_live = self.current_principal.is_some_and(|live| {
@@ -155,7 +156,7 @@ pub fn access_denial(
     fleets: &FleetSnapshot,
 ) -> Option<AccessDenial> {
     let applies = |object: &AgentSummary| {
-        *object.namespace == *own_namespace || object.epoch() > 0 || fleets.admits_in(&object.namespace, client)
+        *object.namespace == *own_namespace || object.is_claimed() || fleets.admits_in(&object.namespace, client)
     };
     let decision = |object: &AgentSummary| match object.access {
         Some(Access::Denied) => Some(AccessDenial::Denied),
@@ -178,7 +179,7 @@ pub fn acceptance(fleet: &FleetEntry, objects: &[Arc<AgentSummary>]) -> Acceptan
 
 /// Returns whether the client has a token of the pod that the object with the latest claim names.
 pub fn is_same_pod(principal: &Principal, objects: &[Arc<AgentSummary>]) -> bool {
-    let latest = objects.iter().max_by_key(|object| object.epoch());
+    let latest = objects.iter().max_by_key(|object| object.claim_epoch());
     principal.pod().is_some_and(|pod| latest.and_then(|object| object.pod()) == Some(pod))
 }
 
@@ -218,8 +219,8 @@ struct InstanceUidHolder {
 impl InstanceUidHolder {
     /// Returns the live client. If there is none, returns the client in the object with the latest claim.
     fn of(request: &AuthorizationRequest<'_>) -> Option<Self> {
-        let claimed = request.objects.iter().filter(|object| object.epoch() > 0);
-        let object = claimed.max_by_key(|object| object.epoch());
+        let claimed = request.objects.iter().filter(|object| object.is_claimed());
+        let object = claimed.max_by_key(|object| object.claim_epoch());
         let (identity, expires) = if let Some(live) = request.current_principal {
             (Some(live.identity.clone()), live.expires)
         } else {

@@ -85,7 +85,7 @@ impl AgentUpdate<'_> {
         let mut principals = [principal].into_iter().chain(current);
         let is_certificate_valid = match principals.find(|it| it.identity.issued_to() == Some(self.uid)) {
             Some(own) => !inputs.invalid_principals.contains(own),
-            None => !objects.iter().any(|object| object.epoch() > 0 && inputs.is_certificate_revoked(object)),
+            None => !objects.iter().any(|object| object.is_claimed() && inputs.is_certificate_revoked(object)),
         };
         let request = AuthorizationRequest {
             uid: self.uid,
@@ -127,7 +127,7 @@ impl AgentUpdate<'_> {
 
     /// Records whose certificate has begun to use this instance UID. The agents behind a gateway do not descend from it.
     fn record_predecessor(&mut self, identity: &Identity) {
-        let is_new = self.state.object.as_ref().is_none_or(|object| object.epoch() == 0);
+        let is_new = self.state.object.as_ref().is_none_or(|object| !object.is_claimed());
         if let Some(holder) = identity.issued_to()
             && is_new
             && holder != self.uid

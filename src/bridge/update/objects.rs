@@ -45,7 +45,7 @@ impl AgentUpdate<'_> {
             state.assignment.invalidate();
         }
         let Some(object) = object else { return self.write(previous.map(|_| Urgency::Other)) };
-        if object.epoch() > 0 {
+        if object.is_claimed() {
             state.predecessor = object.predecessor;
         }
         let is_ours = is_written_by(object, &self.inputs.settings.owner);
@@ -65,8 +65,9 @@ impl AgentUpdate<'_> {
 
     /// Offers once more what failed before this attempt of a rollout, as soon as the status shows the attempt.
     fn reoffer_in_new_attempt(&mut self, previous: Option<&AgentSummary>, object: &AgentSummary) {
-        let before = previous.and_then(|previous| previous.revision.as_ref()).map(|it| (&it.fleet_uid, it.epoch));
-        if let Some(revision) = object.revision.as_ref().filter(|it| Some((&it.fleet_uid, it.epoch)) != before)
+        let before =
+            previous.and_then(|previous| previous.revision.as_ref()).map(|it| (&it.fleet_uid, it.rollout_epoch));
+        if let Some(revision) = object.revision.as_ref().filter(|it| Some((&it.fleet_uid, it.rollout_epoch)) != before)
             && let Some(attempt) = self.state.fleet().and_then(|fleet| fleet.attempt_of(&revision.hash))
         {
             // Include a configuration that still waits for its prerequisites.
@@ -97,10 +98,10 @@ impl AgentUpdate<'_> {
     /// Returns whether another identity owns the instance UID, because it connected to another replica first.
     fn belongs_to_other_identity(&self, object: &Arc<AgentSummary>) -> bool {
         let (Some(principal), Some(recorded)) = (self.current_principal(), &object.identity) else { return false };
-        let cached_epoch = self.state.object.as_ref().map_or(0, |cached| cached.epoch());
+        let cached_epoch = self.state.object.as_ref().map_or(0, |cached| cached.claim_epoch());
         let decision = self.authorize(principal, None, std::slice::from_ref(object));
         !is_written_by(object, &self.inputs.settings.owner)
-            && object.epoch() >= cached_epoch.max(1)
+            && object.claim_epoch() >= cached_epoch.max(1)
             && **recorded != *principal.identity.to_string()
             && matches!(decision, Err(AuthorizationError::UidTaken(_)))
     }

@@ -181,7 +181,7 @@ fn expiry(secret: &AgentCertificate) -> Option<Timestamp> {
 
 /// Returns when the operator stops waiting for a CSR. `None` if the agent has its own key or cannot receive one.
 fn csr_deadline(agent: &AgentSummary, secrets: &[Arc<AgentCertificate>], fleet: &FleetEntry) -> Option<Timestamp> {
-    let can_receive_key = agent.accepts_connection_settings && agent.is_connected() && is_loaded(fleet);
+    let can_receive_key = agent.accepts_connection_settings() && agent.is_connected() && is_loaded(fleet);
     let has_own_key = secrets.iter().any(|secret| secret.origin == KeyOrigin::Agent);
     let since = agent.connected.as_ref().map(|connected| connected.since).max(agent.accepted_since)?;
     (can_receive_key && !has_own_key).then(|| saturating_add(since, CSR_TIMEOUT))

@@ -100,7 +100,7 @@ fn retention_period(agent: &AgentSummary, objects: usize, context: &LeaderContex
     let has_update = agent.revision.as_ref().is_some_and(|revision| Some(&*revision.hash) == update);
     let period = fleet.map_or_else(|| Retention::default().period(), |fleet| fleet.spec.retention.period());
     let period =
-        period.filter(|_| !has_update || agent.has_left()).map_or(RetentionPeriod::Always, RetentionPeriod::For);
+        period.filter(|_| !has_update || agent.said_goodbye()).map_or(RetentionPeriod::Always, RetentionPeriod::For);
     if is_near_limit(objects, context.replica.max_agents) { shortened_near_limit(agent, period) } else { period }
 }
 

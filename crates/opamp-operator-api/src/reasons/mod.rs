@@ -48,6 +48,15 @@ macro_rules! reasons {
         impl $name {
             /// All reasons in the order of their declaration.
             pub const ALL: &'static [Self] = &[$( Self::$reason ),+];
+
+            /// Parses the `reason` of a condition. Returns `None` if this version does not know it.
+            #[must_use]
+            pub fn from_name(name: &str) -> Option<Self> {
+                match name {
+                    $( stringify!($reason) => Some(Self::$reason), )+
+                    _ => None,
+                }
+            }
             const DECLARATIONS: &'static [ReasonDeclaration] = &[$( ReasonDeclaration {
                 name: stringify!($reason),
                 meaning: concat!($( $meaning ),+).trim_ascii(),

@@ -42,6 +42,8 @@ impl InternedAttributes {
     #[must_use]
     pub fn to_attributes(&self) -> Attributes {
         let mut pairs = self.pairs.iter().map(|[key, value]| (key.to_string(), value.to_string()));
-        Attributes { identifying: pairs.by_ref().take(self.identifying).collect(), non_identifying: pairs.collect() }
+        let identifying = pairs.by_ref().take(self.identifying).collect();
+        let non_identifying = pairs.collect();
+        Attributes { identifying, non_identifying }
     }
 }

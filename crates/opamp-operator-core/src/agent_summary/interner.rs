@@ -11,6 +11,7 @@ pub struct Interner {
 }
 
 impl Interner {
+    /// Returns the shared copy of a string.
     pub fn intern(&mut self, text: &str) -> Arc<str> {
         if let Some(shared) = self.texts.get(text) {
             return Arc::clone(shared);

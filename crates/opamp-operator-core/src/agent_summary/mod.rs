@@ -13,8 +13,9 @@ use opamp::{
     InstanceUid,
     capabilities::CapabilitySet,
     messages::AgentCapabilities as Capability,
-    offers::{FailedOffer, OfferHash, OfferKind, PerKind},
+    offers::{FailedOffer, OfferHash, PerKind},
 };
+use opamp_operator_api::condition::is_true;
 use serde::{Deserialize, Serialize};
 
 use crate::rollout::progress::OfferProgress;
@@ -43,7 +44,6 @@ use crate::rollout::offer_kinds::{prerequisites, result_rules};
 /// A compact form of an Agent object. It uses little more than a kilobyte, including the certificate and the connection
 /// settings.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts about an object, not the states of one thing")]
 pub struct AgentSummary {
     /// The agent's instance UID, which is also the object's name.
     pub uid: InstanceUid,
@@ -93,16 +93,12 @@ pub struct AgentSummary {
     pub progress: OfferProgress,
     /// The agent's attributes, from which the leader computes its offers.
     pub attributes: InternedAttributes,
-    /// Whether the agent accepts remote configuration (capability `AcceptsRemoteConfig`).
-    pub accepts_remote_config: bool,
     /// The configuration hash in the agent's last report.
     pub last_reported: Option<Box<[u8]>>,
     /// The failed configuration. The operator does not offer it again by itself.
     pub failed: Option<Box<FailedOffer>>,
     /// The state of the agent's connection settings. `None` if the status contains none.
     pub connection_settings: Option<Box<ConnectionSettingsSummary>>,
-    /// Whether the agent accepts connection settings (capability `AcceptsOpAMPConnectionSettings`).
-    pub accepts_connection_settings: bool,
     /// The capabilities that this version knows.
     pub capabilities: CapabilitySet,
     /// When `Accepted` last changed its status.
@@ -189,8 +185,8 @@ pub struct ConnectionSummary {
     pub replica: Arc<str>,
     /// The identifier of this run of the replica.
     pub incarnation: Arc<str>,
-    /// The epoch of the claim. It grows by one with each session that claims the agent.
-    pub epoch: i64,
+    /// `status.connection.epoch`. It grows by one with each claim of the agent's status.
+    pub claim_epoch: i64,
     /// When the session began.
     pub since: Timestamp,
     /// The transport of the session.
@@ -204,8 +200,8 @@ pub struct ConnectionSummary {
 pub struct ConditionSummary {
     /// The status of the condition.
     pub status: ConditionStatus,
-    /// The reason.
-    pub reason: Arc<str>,
+    /// The reason. `None` if a newer version has written one that this version does not know.
+    pub reason: Option<AgentReason>,
     /// When the status last changed.
     pub since: Timestamp,
 }
@@ -215,10 +211,10 @@ pub struct ConditionSummary {
 pub struct RevisionSummary {
     /// The first 10 hex digits of the revision's hash.
     pub hash: Arc<str>,
-    /// The `metadata.uid` of the fleet. Epochs of different fleets cannot be compared.
+    /// The `metadata.uid` of the fleet. Rollout epochs of different fleets cannot be compared.
     pub fleet_uid: Arc<str>,
-    /// The fleet's epoch when it assigned the revision.
-    pub epoch: i64,
+    /// The fleet's rollout epoch when it assigned the revision.
+    pub rollout_epoch: i64,
     /// When the fleet assigned the revision, or when the agent last restarted or got a withheld part of it.
     pub undisturbed_since: Timestamp,
     /// Whether the agent was unhealthy before it got the revision.
@@ -231,28 +227,45 @@ impl AgentSummary {
     /// Returns whether the agent is connected, according to its status.
     #[must_use]
     pub fn is_connected(&self) -> bool {
-        self.connected.as_ref().is_some_and(|condition| condition.status == ConditionStatus::True)
+        self.connected.as_ref().is_some_and(ConditionSummary::is_true)
+    }
+
+    /// Returns whether the agent accepts remote configuration.
+    #[must_use]
+    pub fn accepts_remote_config(&self) -> bool {
+        self.capabilities.has(Capability::AcceptsRemoteConfig)
+    }
+
+    /// Returns whether the agent accepts the section `opamp` of connection settings.
+    #[must_use]
+    pub fn accepts_connection_settings(&self) -> bool {
+        self.capabilities.has(Capability::AcceptsOpAmpConnectionSettings)
     }
 
     /// Returns the progress of an agent that also needs the settings that the operator withholds.
     #[must_use]
     pub fn progress_with_settings(&self) -> &OfferProgress {
         let is_withheld = self.connection_settings.as_ref().is_some_and(|settings| settings.is_withheld);
-        let is_idle = matches!(self.progress, OfferProgress::Applied | OfferProgress::Unanswered);
-        if is_withheld && is_idle { &OfferProgress::Connecting } else { &self.progress }
+        match &self.progress {
+            OfferProgress::Applied | OfferProgress::Unanswered if is_withheld => &OfferProgress::Connecting,
+            progress => progress,
+        }
     }
 
-    /// Returns whether the agent has announced its disconnect.
+    /// Returns whether the agent has announced its disconnect, instead of losing its connection.
     #[must_use]
-    pub fn has_left(&self) -> bool {
-        self.connected.as_ref().is_some_and(|it| *it.reason == *AgentReason::AgentDisconnected.declaration().name)
+    pub fn said_goodbye(&self) -> bool {
+        self.connected.as_ref().is_some_and(|connected| connected.reason == Some(AgentReason::AgentDisconnected))
     }
 
     /// Returns whether the agent has lost its connection within this period, and so will probably return.
     #[must_use]
     pub fn is_reconnecting(&self, period: SignedDuration, now: Timestamp) -> bool {
-        let lost = self.connected.as_ref().filter(|_| !self.is_connected() && !self.has_left());
-        lost.is_some_and(|lost| now.duration_since(lost.since) < period)
+        let Some(connected) = &self.connected else { return false };
+        if connected.is_true() || self.said_goodbye() {
+            return false;
+        }
+        now.duration_since(connected.since) < period
     }
 
     /// Returns whether a user has denied or revoked the agent.
@@ -293,10 +306,17 @@ impl AgentSummary {
         FIXED_BYTES + failure + self.attributes.memory_bytes()
     }
 
-    /// Returns the epoch of the last claim, or 0 before the first.
+    /// Returns the claim epoch of the last claim, or 0 before the first.
     #[must_use]
-    pub fn epoch(&self) -> i64 {
-        self.connection.as_ref().map_or(0, |connection| connection.epoch)
+    pub fn claim_epoch(&self) -> i64 {
+        self.connection.as_ref().map_or(0, |connection| connection.claim_epoch)
+    }
+
+    /// Returns whether a session has ever claimed the status. Any user can create an Agent in their own namespace, so
+    /// only a claim proves that the agent was there.
+    #[must_use]
+    pub fn is_claimed(&self) -> bool {
+        self.claim_epoch() > 0
     }
 }
 
@@ -312,6 +332,7 @@ pub struct ObservedAgent {
 
 impl ObservedAgent {
     /// Returns what stands in for an unreadable object. It may contain a denial, so it counts as one.
+    #[must_use]
     pub fn unreadable(metadata: ObjectMeta) -> Self {
         let spec = ObservedSpec { access: "Unreadable".into(), ..ObservedSpec::default() };
         Self { metadata, spec, status: AgentStatus::default() }
@@ -355,6 +376,11 @@ fn parse_hash(digits: &str) -> Option<Box<[u8]>> {
     hex::decode(digits).ok().map(Vec::into_boxed_slice)
 }
 
+fn parse_offer_hash(digits: &str) -> Option<OfferHash> {
+    let digest = hex::decode(digits).ok()?.try_into().ok()?;
+    Some(OfferHash::from_digest(digest))
+}
+
 fn client_key(connection: &ConnectionStatus) -> Option<String> {
     let address: SocketAddr = connection.remote_address.parse().ok()?;
     Some(Identity::parse(&connection.identity)?.client_key(address.ip()))
@@ -362,11 +388,10 @@ fn client_key(connection: &ConnectionStatus) -> Option<String> {
 
 impl ConnectionSummary {
     fn new(connection: &ConnectionStatus, interner: &mut Interner) -> Self {
-        let (replica, incarnation) = (interner.intern(&connection.replica), interner.intern(&connection.incarnation));
         Self {
-            replica,
-            incarnation,
-            epoch: connection.epoch,
+            replica: interner.intern(&connection.replica),
+            incarnation: interner.intern(&connection.incarnation),
+            claim_epoch: connection.epoch,
             since: connection.since.0,
             transport: connection.transport,
             pod: connection.pod.clone().map(Box::new),
@@ -374,21 +399,58 @@ impl ConnectionSummary {
     }
 }
 
-impl RevisionSummary {
-    fn new(revision: AssignedRevision, conditions: &[Condition], interner: &mut Interner) -> Self {
-        let AssignedRevision { hash, fleet_uid, epoch, since, was_unhealthy, restarts, restarted_at, .. } = revision;
-        let (hash, fleet_uid) = (interner.intern(&hash), interner.intern(&fleet_uid));
-        let changes = prerequisites().filter_map(|(_, it)| Some(find(conditions, it)?.last_transition_time.clone()));
-        let undisturbed_since = restarted_at.max(since).max(changes.max()).map_or(Timestamp::UNIX_EPOCH, |time| time.0);
-        Self { hash, fleet_uid, epoch, undisturbed_since, was_unhealthy, restarts }
+impl ConditionSummary {
+    fn new(condition: &Condition) -> Self {
+        Self {
+            status: ConditionStatus::of(condition),
+            reason: AgentReason::from_name(&condition.reason),
+            since: condition.last_transition_time.0,
+        }
     }
+
+    /// Returns whether the status is `True`.
+    #[must_use]
+    pub fn is_true(&self) -> bool {
+        self.status == ConditionStatus::True
+    }
+
+    /// Returns whether the status is `False`. A condition whose status is `Unknown` is neither true nor false.
+    #[must_use]
+    pub fn is_false(&self) -> bool {
+        self.status == ConditionStatus::False
+    }
+}
+
+impl RevisionSummary {
+    fn new(revision: &AssignedRevision, conditions: &[Condition], interner: &mut Interner) -> Self {
+        Self {
+            hash: interner.intern(&revision.hash),
+            fleet_uid: interner.intern(&revision.fleet_uid),
+            rollout_epoch: revision.epoch,
+            undisturbed_since: undisturbed_since(revision, conditions),
+            was_unhealthy: revision.was_unhealthy,
+            restarts: revision.restarts,
+        }
+    }
+}
+
+/// Returns the latest of these times: the assignment, the last restart, and the last change of a prerequisite.
+fn undisturbed_since(revision: &AssignedRevision, conditions: &[Condition]) -> Timestamp {
+    let assigned = revision.since.as_ref();
+    let restarted = revision.restarted_at.as_ref();
+    let prerequisite_changed = prerequisites()
+        .filter_map(|(_, condition)| find(conditions, condition))
+        .map(|condition| &condition.last_transition_time)
+        .max();
+    // `None` is less than any time.
+    let latest = assigned.max(restarted).max(prerequisite_changed);
+    latest.map_or(Timestamp::UNIX_EPOCH, |time| time.0)
 }
 
 impl From<AgentConnectionSettings> for ConnectionSettingsSummary {
     fn from(settings: AgentConnectionSettings) -> Self {
-        let hash = |digits: &str| Some(OfferHash::from_digest((*parse_hash(digits)?).try_into().ok()?));
         Self {
-            offered: settings.offered.as_deref().and_then(hash),
+            offered: settings.offered.as_deref().and_then(parse_offer_hash),
             last_reported: settings.last_reported.as_deref().and_then(parse_hash),
             is_withheld: !settings.withheld.is_empty(),
             failed: settings.failed.and_then(|failed| parse_hash(&failed.hash)),
@@ -411,27 +473,28 @@ pub fn summarise(
     ObservedAgent { metadata, spec, status }: ObservedAgent,
     interner: &mut Interner,
 ) -> Option<AgentSummary> {
-    let (uid, progress) = (instance_uid_from_name(&metadata)?, OfferProgress::of(&status));
-    let (access, capabilities) = (spec.access(), CapabilitySet::from_names(&status.capabilities));
-    let (connection, remote_config) = (status.connection.as_ref(), status.remote_config.clone().unwrap_or_default());
-    let predecessor =
-        metadata.labels.as_ref().and_then(|labels| InstanceUid::from_name(labels.get(PREDECESSOR_LABEL)?));
-    let mut condition = |kind| summarise_condition(&status.conditions, kind, interner);
+    let uid = instance_uid_from_name(&metadata)?;
+    let progress = OfferProgress::of(&status);
+    let access = spec.access();
+    let connection = status.connection.as_ref();
+    let remote_config = status.remote_config.clone().unwrap_or_default();
+    let predecessor = predecessor(&metadata);
+    let condition = |kind| find(&status.conditions, kind).map(ConditionSummary::new);
+    let accepted = condition(ConditionType::Accepted);
+    let effective_config = status.effective_config.as_ref().and_then(|config| config.secret_ref.as_ref());
     Some(AgentSummary {
         uid,
         requests: spec.requests(uid, metadata.generation, &status),
-        is_matched: condition(ConditionType::Matched).is_some_and(|it| it.status == ConditionStatus::True),
+        is_matched: is_true(&status.conditions, ConditionType::Matched),
         connected: condition(ConditionType::Connected),
         healthy: condition(ConditionType::Healthy),
         config_applied: condition(ConditionType::ConfigApplied),
-        prerequisites: PerKind::from_fn(|kind| prerequisite_reason(kind, &status.conditions)),
-        acceptance: acceptance(&status.conditions),
-        accepted_since: find(&status.conditions, ConditionType::Accepted).map(|found| found.last_transition_time.0),
+        prerequisites: PerKind::from_fn(|kind| condition(result_rules(kind).prerequisite?)?.reason),
+        acceptance: accepted.as_ref().and_then(acceptance),
+        accepted_since: accepted.map(|accepted| accepted.since),
         progress,
         attributes: InternedAttributes::new(status.attributes.unwrap_or_default(), interner),
-        capabilities,
-        accepts_remote_config: capabilities.has(Capability::AcceptsRemoteConfig),
-        accepts_connection_settings: capabilities.has(Capability::AcceptsOpAmpConnectionSettings),
+        capabilities: CapabilitySet::from_names(&status.capabilities),
         namespace: interner.intern(metadata.namespace.as_deref().unwrap_or_default()),
         object_uid: metadata.uid.unwrap_or_default().into(),
         resource_version: metadata.resource_version.unwrap_or_default().into(),
@@ -451,8 +514,8 @@ pub fn summarise(
         connection_settings: status.connection_settings.map(|settings| Box::new(settings.into())),
         last_reported: remote_config.last_reported.as_deref().and_then(parse_hash),
         failed: remote_config.failed.and_then(failed_offer),
-        revision: status.revision.map(|revision| RevisionSummary::new(revision, &status.conditions, interner)),
-        effective_config: status.effective_config.and_then(|config| Some(interner.intern(&config.secret_ref?.name))),
+        revision: status.revision.map(|revision| RevisionSummary::new(&revision, &status.conditions, interner)),
+        effective_config: effective_config.map(|secret| interner.intern(&secret.name)),
     })
 }
 
@@ -466,44 +529,26 @@ pub fn summarise_status(uid: InstanceUid, namespace: &str, status: &AgentStatus)
 
 /// Returns the instance UID in the object's name. `None` if the name is not in canonical form, so that each agent has
 /// exactly one name.
+#[must_use]
 pub fn instance_uid_from_name(metadata: &ObjectMeta) -> Option<InstanceUid> {
     let name = metadata.name.as_deref()?;
     InstanceUid::from_name(name).filter(|uid| uid.to_string() == name)
 }
 
-fn acceptance(conditions: &[Condition]) -> Option<Acceptance> {
-    let condition = find(conditions, ConditionType::Accepted)?;
-    match condition.reason.as_str() {
-        _ if verdict(condition) == ConditionStatus::True => Some(Acceptance::Admitted),
-        "PendingApproval" => Some(Acceptance::Pending),
-        "Denied" => Some(Acceptance::Denied),
-        "Revoked" => Some(Acceptance::Revoked),
-        _ => None,
+fn predecessor(metadata: &ObjectMeta) -> Option<InstanceUid> {
+    let label = metadata.labels.as_ref()?.get(PREDECESSOR_LABEL)?;
+    InstanceUid::from_name(label)
+}
+
+fn acceptance(accepted: &ConditionSummary) -> Option<Acceptance> {
+    if accepted.is_true() {
+        return Some(Acceptance::Admitted);
     }
-}
-
-fn prerequisite_reason(kind: OfferKind, conditions: &[Condition]) -> Option<AgentReason> {
-    let condition = find(conditions, result_rules(kind).prerequisite?)?;
-    AgentReason::ALL.iter().copied().find(|reason| reason.declaration().name == condition.reason)
-}
-
-fn summarise_condition(
-    conditions: &[Condition],
-    kind: ConditionType,
-    interner: &mut Interner,
-) -> Option<ConditionSummary> {
-    find(conditions, kind).map(|condition| ConditionSummary {
-        status: verdict(condition),
-        reason: interner.intern(&condition.reason),
-        since: condition.last_transition_time.0,
-    })
-}
-
-fn verdict(condition: &Condition) -> ConditionStatus {
-    match condition.status.as_str() {
-        "True" => ConditionStatus::True,
-        "False" => ConditionStatus::False,
-        _ => ConditionStatus::Unknown,
+    match accepted.reason {
+        Some(AgentReason::PendingApproval) => Some(Acceptance::Pending),
+        Some(AgentReason::Denied) => Some(Acceptance::Denied),
+        Some(AgentReason::Revoked) => Some(Acceptance::Revoked),
+        Some(_) | None => None,
     }
 }
 

@@ -51,13 +51,16 @@ impl ObservedSpec {
         status: &AgentStatus,
     ) -> Option<Box<RequestsSummary>> {
         let granted = &status.commands;
-        let described = find(&status.conditions, ConditionType::CommandSent).and_then(|it| it.observed_generation);
+        let condition = find(&status.conditions, ConditionType::CommandSent);
+        let described_generation = condition.and_then(|condition| condition.observed_generation);
+        // Without a command in the spec, the condition must be absent.
+        let wanted_generation = if self.restart.is_some() { generation } else { None };
         let summary = RequestsSummary {
             reoffer_requested: self.reoffer.as_ref().map(|request| request.requested_at.0),
             reoffer_granted: status.reoffer.as_ref().map(|request| request.requested_at.0),
             restart: granted.restart.clone(),
             restart_due: due_at(uid, self.restart.as_ref(), granted.restart.as_ref()),
-            is_condition_outdated: described != self.restart.as_ref().and(generation),
+            is_condition_outdated: described_generation != wanted_generation,
         };
         (summary != RequestsSummary::default()).then(|| Box::new(summary))
     }
@@ -66,9 +69,11 @@ impl ObservedSpec {
 /// Returns when a request is due. `None` if there is no request, or if it is not later than the last granted one.
 #[must_use]
 pub fn due_at(uid: InstanceUid, request: Option<&CommandRequest>, last: Option<&GrantedCommand>) -> Option<Timestamp> {
+    let request = request?;
     // The status contains whole seconds.
-    let last = last.map(|last| last.requested_at.0.as_second());
-    let request = request.filter(|request| last < Some(request.requested_at.0.as_second()))?;
+    if last.is_some_and(|last| last.requested_at.0.as_second() >= request.requested_at.0.as_second()) {
+        return None;
+    }
     let period = request.spread_over.as_deref().and_then(duration::parse).unwrap_or_default();
     // Instance UIDs may be consecutive numbers. Their hashes are evenly distributed.
     let [high, low, ..] = *OfferHash::of(uid.as_bytes()).as_bytes();

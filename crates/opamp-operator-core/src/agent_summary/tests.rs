@@ -40,14 +40,14 @@ fn full_status() -> Value {
 fn agent_summary_contains_all_required_status_fields() {
     let summary = summarise(observed(UID, "telemetry", &full_status()), &mut Interner::default()).expect("a summary");
     let connection = summary.connection.clone().expect("claimed");
-    assert_eq!((&*connection.replica, &*connection.incarnation, connection.epoch), ("opamp-1", "ab12", 4));
+    assert_eq!((&*connection.replica, &*connection.incarnation, connection.claim_epoch), ("opamp-1", "ab12", 4));
     assert_eq!((summary.fleet.as_deref(), summary.last_fleet.as_deref()), (Some("edge"), None));
     assert_eq!((&*summary.namespace, &*summary.resource_version, summary.generation), ("telemetry", "17", 2));
     assert_eq!(summary.created, Some(time("2026-11-29T12:00:00Z")));
     assert!(!summary.is_connected());
     assert!(summary.is_pending());
-    assert_eq!(summary.connected.map(|connected| connected.since), Some(time("2026-11-29T12:40:00Z")));
-    assert!(summary.accepts_remote_config);
+    assert_eq!(summary.connected.as_ref().map(|connected| connected.since), Some(time("2026-11-29T12:40:00Z")));
+    assert!(summary.accepts_remote_config());
     assert_eq!(summary.last_reported.as_deref(), Some(&[0xaa, 2][..]));
     assert_eq!(summary.failed.as_ref().map(|failed| &*failed.hash), Some(&[0xaa, 3][..]));
     assert_eq!(summary.effective_config.as_deref(), Some("opamp-effective-1"));
@@ -86,7 +86,7 @@ fn summary_accepts_empty_status_and_rejects_invalid_object_name() {
     let mut interner = Interner::default();
     let fresh = observed(UID, "telemetry", &json!({"observedGeneration": -1}));
     let summary = summarise(fresh, &mut interner).expect("a summary");
-    assert_eq!((summary.epoch(), summary.is_connected()), (0, false));
+    assert_eq!((summary.claim_epoch(), summary.is_connected()), (0, false));
     for name in ["collector", "01900000000070008000000000000001", "01900000-0000-7000-8000-00000000000A"] {
         assert!(summarise(observed(name, "telemetry", &json!({})), &mut interner).is_none(), "{name}");
     }

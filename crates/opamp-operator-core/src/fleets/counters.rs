@@ -62,8 +62,8 @@ impl FleetCounters {
         for (kind, reason) in prerequisites().filter_map(|(kind, _)| Some((kind, agent.prerequisites[kind]?))) {
             (result_rules(kind).count)(counts, reason);
         }
-        counts.unsupported += i64::from(!agent.accepts_remote_config);
-        let takes_settings = agent.accepts_connection_settings || is_offered_settings(agent);
+        counts.unsupported += i64::from(!agent.accepts_remote_config());
+        let takes_settings = agent.accepts_connection_settings() || is_offered_settings(agent);
         if !takes_settings && !takes_more_than_settings(agent) {
             return;
         }
@@ -89,7 +89,7 @@ impl FleetCounters {
 }
 
 fn takes_more_than_settings(agent: &AgentSummary) -> bool {
-    agent.accepts_remote_config || prerequisites().any(|(kind, _)| kind.is_accepted_with(agent.capabilities))
+    agent.accepts_remote_config() || prerequisites().any(|(kind, _)| kind.is_accepted_with(agent.capabilities))
 }
 
 fn runs_its_revision(agent: &AgentSummary) -> bool {
@@ -97,7 +97,7 @@ fn runs_its_revision(agent: &AgentSummary) -> bool {
         |status| prerequisites().any(|(kind, _)| agent.prerequisites[kind].map(AgentReason::verdict) == Some(status));
     if has(ConditionStatus::False) {
         false
-    } else if agent.accepts_remote_config {
+    } else if agent.accepts_remote_config() {
         is_true(agent.config_applied.as_ref())
     } else {
         has(ConditionStatus::True)

@@ -85,7 +85,7 @@ impl KnownRevisions {
         // An agent that had no fleet, or that could not get its revision, may already run these files.
         let files = files.filter(|files| agent.last_reported.as_deref() != Some(files.hash.as_bytes()));
         let gets_files =
-            agent.accepts_remote_config && files.is_some_and(|new| offered.is_none_or(|old| old.hash != new.hash));
+            agent.accepts_remote_config() && files.is_some_and(|new| offered.is_none_or(|old| old.hash != new.hash));
         let (previous, next) = (old.as_ref().map(|old| old.without_files()), new.without_files());
         let result = if let Some(error) = affected.error {
             PredictedResult::Fails(error.to_string())

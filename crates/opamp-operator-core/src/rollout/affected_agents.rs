@@ -94,7 +94,7 @@ impl RevisionComparison {
         for agent in members.iter().filter(|agent| !agent.is_pending()) {
             let files = known.remove(&agent.uid).filter(|files| files.attributes == agent.attributes);
             let files = files.unwrap_or_else(|| self.compare_files(agent));
-            let gets_files = agent.accepts_remote_config && files.is_changed;
+            let gets_files = agent.accepts_remote_config() && files.is_changed;
             let (current, next) = (self.current.as_ref().map(|it| it.without_files()), self.update.without_files());
             let gets_more = next.has_new_prerequisites(current, agent.capabilities, |key| agent.attributes.get(key));
             let gets_settings = sections.iter().any(|section| agent.capabilities.has(*section));

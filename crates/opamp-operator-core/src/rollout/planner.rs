@@ -293,7 +293,8 @@ impl RolloutPlanner<'_> {
         let are_all_admitted = affected.iter().all(|member| threshold.includes(member.position(&self.rollout)));
         let since = |agent: &AgentSummary| {
             // If all agents have the update, their reconnects must not restart the timer: it may be a crash loop.
-            let offered = agent.revision.as_ref().filter(|it| are_all_admitted && it.epoch >= self.rollout.attempt);
+            let offered =
+                agent.revision.as_ref().filter(|it| are_all_admitted && it.rollout_epoch >= self.rollout.attempt);
             let connected = agent.connected.as_ref()?.since;
             Some(offered.map_or(connected, |offered| connected.min(offered.undisturbed_since)))
         };

@@ -65,12 +65,8 @@ pub(super) fn after(start: Timestamp, period: Duration) -> Timestamp {
 pub(super) fn silence_period(agent: &AgentSummary, rollout: &RolloutStatus) -> Duration {
     let polls = agent.connection.as_ref().is_some_and(|connection| connection.transport == AgentTransport::Http);
     let is_first = polls && rollout.step_number() == 1 && Threshold::of(rollout) != Threshold::All;
-    let reason = agent.connected.as_ref().map(|connected| &*connected.reason);
-    if is_first || reason == Some(AgentReason::HeartbeatMissing.declaration().name) {
-        SILENCE_LIMIT
-    } else {
-        Duration::ZERO
-    }
+    let reason = agent.connected.as_ref().and_then(|connected| connected.reason);
+    if is_first || reason == Some(AgentReason::HeartbeatMissing) { SILENCE_LIMIT } else { Duration::ZERO }
 }
 
 impl StepCriteria<'_> {
@@ -107,7 +103,7 @@ impl StepCriteria<'_> {
     fn verdict<'a>(&self, agent: &'a AgentSummary, progress: &OfferProgress) -> AgentVerdict<'a> {
         let offered = agent.revision.as_ref().filter(|revision| {
             (&*revision.hash, &*revision.fleet_uid) == (self.update, self.fleet_uid)
-                && revision.epoch >= self.rollout.attempt
+                && revision.rollout_epoch >= self.rollout.attempt
         });
         // In a fleet of short-lived agents, there is always a new one. It must not delay the rollout.
         let is_new = agent.created > self.rollout.step_started_at.as_ref().map(|time| time.0);
@@ -118,7 +114,7 @@ impl StepCriteria<'_> {
             None => AgentVerdict::NotCounted,
         };
         match verdict {
-            AgentVerdict::Pending(_) | AgentVerdict::Failed(..) if has_joined && agent.has_left() => {
+            AgentVerdict::Pending(_) | AgentVerdict::Failed(..) if has_joined && agent.said_goodbye() => {
                 AgentVerdict::NotCounted
             }
             AgentVerdict::Pending(_) if is_new => AgentVerdict::NotCounted,

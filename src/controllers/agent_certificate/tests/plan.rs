@@ -76,7 +76,10 @@ fn operator_generates_key_for_agents_that_send_no_csr_in_30_seconds() {
 fn operator_generates_no_key_for_agents_that_cannot_use_it() {
     let (mut admitted, pending) = (world(Eligibility::Admitted), world(Eligibility::PendingApproval));
     for (case, plan) in [
-        ("accepts no settings", plan_with(&admitted, issuing(), |agent| agent.accepts_connection_settings = false)),
+        (
+            "accepts no settings",
+            plan_with(&admitted, issuing(), |agent| agent.capabilities = opamp::capabilities::CapabilitySet::default()),
+        ),
         ("not connected", plan_with(&admitted, issuing(), |agent| agent.connected = None)),
         ("no status", plan_with(&admitted, issuing(), |agent| agent.acceptance = None)),
         ("approval not in the status", plan_with(&pending, issuing(), |agent| agent.access = Some(Access::Approved))),

@@ -366,7 +366,8 @@ fn with_update(fleet: &SimulatedFleet) -> impl Iterator<Item = &AgentSummary> {
 /// Returns whether the agent has got the update in this attempt.
 fn has_update(fleet: &SimulatedFleet, agent: &AgentSummary) -> bool {
     let revision = agent.revision.as_ref().unwrap();
-    Some(&*revision.hash) == fleet.status().update_revision.as_deref() && revision.epoch >= fleet.rollout().attempt
+    Some(&*revision.hash) == fleet.status().update_revision.as_deref()
+        && revision.rollout_epoch >= fleet.rollout().attempt
 }
 
 /// Returns since when the agent runs the update without a fault.

@@ -174,7 +174,7 @@ fn disconnected_members_do_not_raise_the_tolerated_refusals() {
 fn poll(fleet: &mut SimulatedFleet, agent: usize) {
     let (replica, incarnation, transport) = ("replica-0".into(), "first".into(), AgentTransport::Http);
     fleet.agent(agent).connection =
-        Some(ConnectionSummary { replica, incarnation, epoch: 1, since: fleet.now, transport, pod: None });
+        Some(ConnectionSummary { replica, incarnation, claim_epoch: 1, since: fleet.now, transport, pod: None });
 }
 
 #[test]

@@ -155,7 +155,8 @@ impl SimulatedFleet {
             let attempt = if offer == self.status().update_revision { attempt } else { 0 };
             let (agent, Some(hash)) = (&self.agents[number], offer) else { continue };
             let same = agent.revision.as_ref().filter(|had| *had.hash == hash);
-            if bits >> number & 1 == 0 || !agent.is_connected() || same.is_some_and(|had| had.epoch >= attempt) {
+            if bits >> number & 1 == 0 || !agent.is_connected() || same.is_some_and(|had| had.rollout_epoch >= attempt)
+            {
                 continue;
             }
             let is_unhealthy = agent.healthy.as_ref().unwrap().status == ConditionStatus::False;
@@ -167,8 +168,14 @@ impl SimulatedFleet {
             let fails = hash.starts_with("bad") || hash.starts_with("half") && number % 2 == 0;
             let (agent, hash, fleet_uid) = (self.agent(number), hash.into(), UID.into());
             agent.progress = if fails { refused(now) } else { OfferProgress::Applied };
-            agent.revision =
-                Some(RevisionSummary { hash, fleet_uid, epoch, undisturbed_since: now, was_unhealthy, restarts: 0 });
+            agent.revision = Some(RevisionSummary {
+                hash,
+                fleet_uid,
+                rollout_epoch: epoch,
+                undisturbed_since: now,
+                was_unhealthy,
+                restarts: 0,
+            });
         }
     }
 
@@ -228,6 +235,6 @@ pub fn refused(at: Timestamp) -> OfferProgress {
 
 fn set(since: Timestamp, condition: &mut Option<ConditionSummary>, status: ConditionStatus) {
     if condition.as_ref().unwrap().status != status {
-        *condition = Some(ConditionSummary { status, reason: "Simulated".into(), since });
+        *condition = Some(ConditionSummary { status, reason: None, since });
     }
 }
