@@ -1,6 +1,6 @@
-//! Converts protocol values to their form in the status of an Agent, and back.
+//! Messages and length limits that several parts of the status of an Agent share.
 
-use opamp::{InstanceUid, offers::OfferState, text::shorten};
+use opamp::{InstanceUid, text::shorten};
 use opamp_operator_api::{
     condition::DesiredCondition,
     reasons::{AgentReason, agent_ready},
@@ -11,26 +11,6 @@ use opamp_operator_api::{
 const READY_LIMIT: usize = 172;
 /// The maximum length in bytes of an error whose complete text is elsewhere in the status, mostly in a condition.
 pub(super) const SHORT_ERROR_LIMIT: usize = 96;
-
-/// Returns the text for `status.remoteConfig.status` and `status.connectionSettings.status`.
-#[must_use]
-pub fn format_state(state: OfferState) -> String {
-    match state {
-        OfferState::Unset => "Unset".into(),
-        OfferState::Applied => "Applied".into(),
-        OfferState::Applying => "Applying".into(),
-        OfferState::Failed => "Failed".into(),
-        OfferState::Unknown(number) => format!("Unknown{number}"),
-    }
-}
-
-/// Parses the output of [`format_state`]. Returns `None` for any text that this version never writes.
-#[must_use]
-pub fn parse_state(text: &str) -> Option<OfferState> {
-    let known = [OfferState::Unset, OfferState::Applied, OfferState::Applying, OfferState::Failed];
-    let unknown = || text.strip_prefix("Unknown")?.parse().ok().map(OfferState::Unknown);
-    known.into_iter().find(|state| format_state(*state) == text).or_else(unknown)
-}
 
 /// The condition message of a denied agent. It tells the user how to admit the agent again.
 pub const DENIED_MESSAGE: &str = "spec.access is Denied; set it to Approved to admit the agent";
@@ -53,24 +33,4 @@ pub fn conditions(found: Vec<(AgentReason, String)>) -> Vec<DesiredCondition> {
     let mut ready = agent_ready(&found);
     ready.message = shorten(&ready.message, READY_LIMIT);
     std::iter::once(ready).chain(found.into_iter().map(|(reason, message)| reason.condition_with(message))).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn offer_state_text_round_trips() {
-        for original in [
-            OfferState::Unset,
-            OfferState::Applied,
-            OfferState::Applying,
-            OfferState::Failed,
-            OfferState::Unknown(7),
-            OfferState::Unknown(-1),
-        ] {
-            assert_eq!(parse_state(&format_state(original)), Some(original));
-        }
-        assert_eq!(parse_state("applied"), None);
-    }
 }

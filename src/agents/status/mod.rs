@@ -12,7 +12,7 @@ pub mod disconnected;
 pub mod encoding;
 pub mod from_status;
 pub mod labels;
+pub mod minor_change;
 pub mod offers;
 pub mod render;
-pub mod texts;
 pub mod view;

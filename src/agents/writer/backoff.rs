@@ -7,11 +7,11 @@ use opamp::time::{Rate, TokenBucket, retry_delay};
 /// The minimum time between two writes of one agent. A changed condition must be visible within 2 s; the rest of this
 /// time is for the write itself.
 const MIN_INTERVAL: Duration = Duration::from_millis(1_500);
-/// The minimum time if only texts, sizes and hashes have changed.
-const MIN_TEXT_INTERVAL: Duration = Duration::from_secs(30);
+/// The minimum time before a [minor change](crate::agents::status::minor_change) is written.
+const MINOR_CHANGE_INTERVAL: Duration = Duration::from_secs(30);
 /// On average, each agent may use one write per interval. The burst covers a connect and a few configuration
 /// changes.
-const SHARE: Rate = Rate { burst: 7, interval: MIN_TEXT_INTERVAL };
+const SHARE: Rate = Rate { burst: 7, interval: MINOR_CHANGE_INTERVAL };
 /// After a failure, the writer waits one second. The delay doubles with each failure, up to one minute.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const MAX_RETRY: Duration = Duration::from_secs(60);
@@ -21,8 +21,8 @@ const MAX_RETRY: Duration = Duration::from_secs(60);
 pub enum WriteScope {
     /// All changes.
     Everything,
-    /// Nothing if only texts, sizes and hashes have changed, because they were written a short time ago.
-    SkipTextOnly,
+    /// Nothing if the change is minor, because the agent was written a short time ago.
+    SkipMinorChange,
 }
 
 /// The recent writes and failures of one agent.
@@ -39,8 +39,8 @@ impl Backoff {
     /// Returns when the agent may be written again.
     pub(super) fn not_before(&self, scope: WriteScope, now: Instant) -> Instant {
         let spacing = match scope {
-            WriteScope::Everything => MIN_TEXT_INTERVAL,
-            WriteScope::SkipTextOnly => MIN_INTERVAL,
+            WriteScope::Everything => MINOR_CHANGE_INTERVAL,
+            WriteScope::SkipMinorChange => MIN_INTERVAL,
         };
         let after_write = self.written.map(|written| written + spacing);
         [after_write, self.retry_at].into_iter().flatten().fold(now, Instant::max)
@@ -93,9 +93,9 @@ mod tests {
         assert_eq!(backoff.not_before(WriteScope::Everything, now), now);
         for _ in 0..1_000 {
             backoff.written(now);
-            assert!(backoff.not_before(WriteScope::SkipTextOnly, now) < now + seconds(2));
+            assert!(backoff.not_before(WriteScope::SkipMinorChange, now) < now + seconds(2));
             assert_eq!(backoff.not_before(WriteScope::Everything, now), now + seconds(30));
-            now = backoff.not_before(WriteScope::SkipTextOnly, now);
+            now = backoff.not_before(WriteScope::SkipMinorChange, now);
         }
     }
 
@@ -118,7 +118,7 @@ mod tests {
         let (mut backoff, now) = (Backoff::default(), Instant::now());
         for wait in [1, 2, 4, 8, 16, 32, 60, 60] {
             assert_eq!(backoff.failed(now), now + seconds(wait));
-            assert_eq!(backoff.not_before(WriteScope::SkipTextOnly, now), now + seconds(wait));
+            assert_eq!(backoff.not_before(WriteScope::SkipMinorChange, now), now + seconds(wait));
         }
         backoff.succeeded();
         assert_eq!(backoff.failed(now), now + FIRST_RETRY);

@@ -1,9 +1,9 @@
 //! Decides whose status is written next. Each agent has one entry, and only its latest state is written.
 //!
 //! A failure is visible 0.5 s after the agent reports it (`COALESCING`), or 1.5 s after the previous write of the agent
-//! (`MIN_INTERVAL`) if that is later. The same applies to every changed condition. If only texts have changed, they are
-//! written 30 s after the previous write (`MIN_TEXT_INTERVAL`). Writes take longer only while the API server is
-//! unavailable or the budget is used up. Failures then come first.
+//! (`MIN_INTERVAL`) if that is later. The same applies to every changed condition. A minor change is written 30 s
+//! after the previous write (`MINOR_CHANGE_INTERVAL`). Writes take longer only while the API server is unavailable or
+//! the budget is used up. Failures then come first.
 //!
 //! The queue does not store the state of agents, only that something changed and when. So its length is limited by the
 //! number of agents, and no change is lost or written twice.
@@ -58,8 +58,8 @@ pub enum StatusWriteResult {
     Written,
     /// There was nothing to write.
     Unchanged,
-    /// Only texts, sizes and hashes have changed, and it is too early to write them.
-    TextsDeferred,
+    /// The change is minor, and it is too early to write it.
+    MinorChangeDeferred,
     /// The write failed for this agent. It is repeated with a growing delay.
     Failed,
     /// The API server cannot accept writes for any agent now. The agent keeps its position.
@@ -101,7 +101,7 @@ impl WriteQueue {
     /// follows.
     pub(super) fn touch(&mut self, uid: InstanceUid, urgency: Urgency, now: Instant) {
         let backoff = &self.agents.entry(uid).or_default().backoff;
-        let due = backoff.not_before(WriteScope::SkipTextOnly, now).max(now + COALESCING);
+        let due = backoff.not_before(WriteScope::SkipMinorChange, now).max(now + COALESCING);
         let urgency = if backoff.exceeds_its_share(now) { Urgency::Other } else { urgency };
         self.enqueue(uid, QueuePosition { rank: now + urgency.priority_delay(), due });
     }
@@ -118,7 +118,7 @@ impl WriteQueue {
         self.in_flight.extend(entry.waiting.take().map(|position| (uid, position)));
         self.waiting -= 1;
         let is_early = entry.backoff.not_before(WriteScope::Everything, now) > now;
-        Ok((uid, if is_early { WriteScope::SkipTextOnly } else { WriteScope::Everything }))
+        Ok((uid, if is_early { WriteScope::SkipMinorChange } else { WriteScope::Everything }))
     }
 
     /// Records the result of an agent's write.
@@ -133,10 +133,10 @@ impl WriteQueue {
         let next = match result {
             StatusWriteResult::Written | StatusWriteResult::Unchanged => {
                 entry.backoff.succeeded();
-                let earliest = entry.backoff.not_before(WriteScope::SkipTextOnly, now);
+                let earliest = entry.backoff.not_before(WriteScope::SkipMinorChange, now);
                 newer.map(|waiting| QueuePosition { due: waiting.due.max(earliest), ..waiting })
             }
-            StatusWriteResult::TextsDeferred => {
+            StatusWriteResult::MinorChangeDeferred => {
                 entry.backoff.succeeded();
                 let due = entry.backoff.not_before(WriteScope::Everything, now);
                 Some(merge(QueuePosition { rank: now + Urgency::Other.priority_delay(), due }, newer))
@@ -306,8 +306,8 @@ mod tests {
         drain(&mut queue, start + COALESCING);
         queue.touch(agent(1), Urgency::Other, start + seconds(10));
         let early = start + seconds(11);
-        assert_eq!(queue.pop(early), Ok((agent(1), WriteScope::SkipTextOnly)));
-        queue.finish(agent(1), StatusWriteResult::TextsDeferred, early);
+        assert_eq!(queue.pop(early), Ok((agent(1), WriteScope::SkipMinorChange)));
+        queue.finish(agent(1), StatusWriteResult::MinorChangeDeferred, early);
         let due = start + COALESCING + seconds(30);
         assert_eq!((queue.pop(early), queue.scheduled.len()), (Err(Some(due)), 1));
         assert_eq!(queue.pop(due), Ok((agent(1), WriteScope::Everything)));
@@ -382,7 +382,7 @@ mod tests {
         let result = prop::sample::select(vec![
             StatusWriteResult::Written,
             StatusWriteResult::Unchanged,
-            StatusWriteResult::TextsDeferred,
+            StatusWriteResult::MinorChangeDeferred,
             StatusWriteResult::Failed,
             StatusWriteResult::Postponed,
         ]);
@@ -417,7 +417,7 @@ mod tests {
                         prop_assert!(changed.remove(&uid), "a write without a change");
                     },
                     Step::Finish(number, result) => {
-                        if in_flight.remove(&agent(number)) && matches!(result, StatusWriteResult::TextsDeferred | StatusWriteResult::Failed | StatusWriteResult::Postponed) {
+                        if in_flight.remove(&agent(number)) && matches!(result, StatusWriteResult::MinorChangeDeferred | StatusWriteResult::Failed | StatusWriteResult::Postponed) {
                             changed.insert(agent(number));
                         }
                         queue.finish(agent(number), result, now);

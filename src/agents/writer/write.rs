@@ -32,8 +32,8 @@ use crate::{
     agents::status::{
         commands::RequestedCommands,
         labels::labels,
+        minor_change::is_minor_change,
         render::{RenderContext, render},
-        texts::changes_only_texts,
         view::AgentView,
     },
     kubernetes::RequestError,
@@ -191,8 +191,8 @@ impl AgentWrite<'_> {
         let wanted = self.wanted_status(view);
         let current = self.object.status();
         if let Some(status) = difference(&current, &wanted) {
-            if self.scope == WriteScope::SkipTextOnly && changes_only_texts(&status, &current, &wanted) {
-                self.result = StatusWriteResult::TextsDeferred;
+            if self.scope == WriteScope::SkipMinorChange && is_minor_change(&status, &current, &wanted) {
+                self.result = StatusWriteResult::MinorChangeDeferred;
                 return Ok(Break(()));
             }
             self.object.record_claim(view.claim_number);

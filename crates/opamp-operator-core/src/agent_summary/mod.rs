@@ -2,6 +2,7 @@
 
 mod attributes;
 mod interner;
+pub mod offer_state;
 mod requests;
 
 use std::{borrow::Cow, net::SocketAddr, sync::Arc};

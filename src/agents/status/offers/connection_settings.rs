@@ -8,12 +8,10 @@ use opamp::{
     text::{ERROR_LIMIT, shorten},
 };
 use opamp_operator_api::agent::{AgentConnectionSettings, AgentStatus, CertificateStatus};
+use opamp_operator_core::agent_summary::offer_state::format_state;
 
 use super::rules::{StatusRules, failed_offer, read_failed_offer};
-use crate::agents::status::{
-    encoding,
-    view::{AgentView, ConnectionSettingsView, IssuedCertificateView},
-};
+use crate::agents::status::view::{AgentView, ConnectionSettingsView, IssuedCertificateView};
 
 pub(super) const RULES: StatusRules = StatusRules {
     render: |view, record, status| status.connection_settings = connection_settings(view, record, status),
@@ -21,7 +19,7 @@ pub(super) const RULES: StatusRules = StatusRules {
         let failed = read_failed_offer(status.connection_settings.as_ref()?.failed.as_ref(), status);
         Some(OfferStatus { report: None, failed })
     },
-    texts: &[],
+    minor_fields: &[],
 };
 
 /// Returns the offered settings and their result.
@@ -35,7 +33,7 @@ fn connection_settings(
     let mut status = AgentConnectionSettings {
         offered: offered(view, record, previous.offered),
         last_reported: report.filter(|report| !report.hash.is_empty()).map(|report| hex::encode(&report.hash)),
-        status: report.map(|report| encoding::format_state(report.state)),
+        status: report.map(|report| format_state(report.state)),
         error: report.map(|report| report.error.clone()).unwrap_or_default(),
         failed: failed_offer(record.offers[OfferKind::ConnectionSettings].failed.as_deref(), report, previous.failed),
         withheld: match &view.connection_settings {

@@ -23,7 +23,7 @@ pub(super) const RULES: StatusRules = StatusRules {
     },
     // The operator offers packages only after the agent has reported them to this process.
     read_back: |_| None,
-    texts: &["packages"],
+    minor_fields: &["packages"],
 };
 
 /// Returns the condition `PackagesInstalled` of an agent that should have this set. `attempt` is the start of the

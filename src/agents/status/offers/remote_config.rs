@@ -7,10 +7,11 @@ use opamp::{
     text::shorten,
 };
 use opamp_operator_api::agent::{AgentRemoteConfig, AgentStatus};
+use opamp_operator_core::agent_summary::offer_state::{format_state, parse_state};
 
 use super::rules::{StatusRules, complete_error, failed_offer, read_failed_offer};
 use crate::agents::status::{
-    encoding::{self, SHORT_ERROR_LIMIT},
+    encoding::SHORT_ERROR_LIMIT,
     view::{AgentView, FleetOfferView},
 };
 
@@ -20,7 +21,7 @@ pub(super) const RULES: StatusRules = StatusRules {
         let failed = read_failed_offer(status.remote_config.as_ref()?.failed.as_ref(), status);
         Some(OfferStatus { report: read_report(status).map(Box::new), failed })
     },
-    texts: &[],
+    minor_fields: &[],
 };
 
 fn remote_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus) -> Option<AgentRemoteConfig> {
@@ -34,7 +35,7 @@ fn remote_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus)
     let status = AgentRemoteConfig {
         offered,
         last_reported: report.filter(|report| !report.hash.is_empty()).map(|report| hex::encode(&report.hash)),
-        status: report.map(|report| encoding::format_state(report.state)),
+        status: report.map(|report| format_state(report.state)),
         error: report.map(|report| shorten(&report.error, SHORT_ERROR_LIMIT)).unwrap_or_default(),
         since: report.map(|report| Time(report.since)),
         failed: failed_offer(record.offers[OfferKind::RemoteConfig].failed.as_deref(), report, previous.failed),
@@ -46,7 +47,7 @@ fn read_report(status: &AgentStatus) -> Option<OfferReport> {
     let reported = status.remote_config.as_ref()?;
     Some(OfferReport {
         hash: hex::decode(reported.last_reported.as_deref().unwrap_or_default()).ok()?.into(),
-        state: reported.status.as_deref().and_then(encoding::parse_state).unwrap_or(OfferState::Unset),
+        state: reported.status.as_deref().and_then(parse_state).unwrap_or(OfferState::Unset),
         error: complete_error(&reported.error, status),
         since: reported.since.as_ref()?.0,
     })

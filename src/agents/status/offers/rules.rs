@@ -16,8 +16,8 @@ pub struct StatusRules {
     pub render: fn(&AgentView, &AgentRecord, &mut AgentStatus),
     /// Returns what a new process must know, so that it does not repeat an offer.
     pub read_back: fn(&AgentStatus) -> Option<OfferStatus>,
-    /// The fields that contain only texts and sizes. A write of them may wait.
-    pub texts: &'static [&'static str],
+    /// The fields that contain only texts and sizes. A change of them is minor, so its write may wait.
+    pub minor_fields: &'static [&'static str],
 }
 
 /// Returns the failed configuration or connection settings. They stay in the status until the agent applies exactly

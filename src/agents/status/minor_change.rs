@@ -1,4 +1,7 @@
-//! Recognises a change of a status that may wait, because it contains only texts from the agent.
+//! Recognises a minor change of a status.
+//!
+//! A change is minor if it affects only texts, sizes and hashes from the agent's reports. An agent can change these in
+//! each message, so the writer lets them wait.
 
 use opamp::offers::OfferKind;
 use serde_json::Value;
@@ -6,18 +9,18 @@ use serde_json::Value;
 use super::offers::status_rules;
 
 /// The fields of an Agent's status that contain texts, sizes and hashes from the agent's reports.
-const TEXTS: [&str; 6] =
+const MINOR_FIELDS: [&str; 6] =
     ["attributes", "availableComponents", "customCapabilities", "effectiveConfig", "error", "health"];
 
-/// Returns whether a patch between two statuses of an Agent changes only texts, sizes and hashes from the agent's
-/// reports. Returns `false` if the type, status or reason of a condition changes.
+/// Returns whether a patch between two statuses of an Agent is a minor change. It is not if the type, status or reason
+/// of a condition changes.
 #[must_use]
-pub fn changes_only_texts(patch: &Value, acknowledged: &Value, wanted: &Value) -> bool {
+pub fn is_minor_change(patch: &Value, acknowledged: &Value, wanted: &Value) -> bool {
     let Value::Object(patch) = patch else { return false };
     patch.iter().all(|(name, patch)| match name.as_str() {
         "conditions" => condition_states(acknowledged) == condition_states(wanted),
-        name if OfferKind::ALL.into_iter().any(|kind| status_rules(kind).texts.contains(&name)) => true,
-        name => TEXTS.contains(&name) || changes_only_texts(patch, acknowledged, wanted),
+        name if OfferKind::ALL.into_iter().any(|kind| status_rules(kind).minor_fields.contains(&name)) => true,
+        name => MINOR_FIELDS.contains(&name) || is_minor_change(patch, acknowledged, wanted),
     })
 }
 
@@ -34,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changed_condition_status_or_reason_is_not_a_text_change() {
+    fn changed_condition_status_or_reason_is_not_a_minor_change() {
         let conditions = |status: &str, reason: &str, message: &str| {
             let healthy = json!({"type": "Healthy", "status": status, "reason": reason, "message": message});
             json!([healthy])
@@ -59,7 +62,7 @@ mod tests {
             let mut after = before.clone();
             after[part] = value;
             let patch = difference(&before, &after).expect("a patch");
-            assert_eq!(changes_only_texts(&patch, &before, &after), expected, "{patch}");
+            assert_eq!(is_minor_change(&patch, &before, &after), expected, "{patch}");
         }
     }
 }
