@@ -1,6 +1,6 @@
 //! Decides when the object of a disconnected agent is deleted, and which object is kept if an agent has two.
 
-use std::{sync::Arc, time::Duration};
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use jiff::{SignedDuration, Timestamp};
 use opamp_operator_core::agent_summary::AgentSummary;
@@ -49,13 +49,12 @@ pub fn is_expired(agent: &AgentSummary, fleet: impl FnOnce(&AgentSummary) -> Ret
 /// only briefly are deleted early.
 #[must_use]
 pub fn shortened_near_limit(agent: &AgentSummary, period: RetentionPeriod) -> RetentionPeriod {
-    let stay =
-        disconnected_at(agent).zip(agent.created).map(|(disconnected, created)| disconnected.duration_since(created));
-    if stay.is_some_and(|stay| stay < BRIEF_STAY) {
-        period.min(RetentionPeriod::For(BRIEF_STAY_RETENTION))
-    } else {
-        period
+    let Some(created) = agent.created else { return period };
+    let Some(disconnected) = disconnected_at(agent) else { return period };
+    if disconnected.duration_since(created) >= BRIEF_STAY {
+        return period;
     }
+    period.min(RetentionPeriod::For(BRIEF_STAY_RETENTION))
 }
 
 /// Returns when the agent disconnected, or `None` if it is connected. If no session has ever claimed the object, the
@@ -68,21 +67,25 @@ fn disconnected_at(agent: &AgentSummary) -> Option<Timestamp> {
     }
 }
 
-/// Chooses which of an agent's objects is valid. An object with a user's decision wins, provided that the agent was
-/// ever there, because any user can create such an object in their own namespace. Next, the higher epoch wins, because
-/// an agent that moves to another namespace is claimed there with a higher epoch. If the epochs are equal, the older
-/// object wins, so that all replicas choose the same one.
+/// Chooses which of an agent's objects is valid. All replicas choose the same one.
 #[must_use]
 pub fn valid_object(objects: &[Arc<AgentSummary>]) -> Option<&Arc<AgentSummary>> {
-    let is_decided = |object: &AgentSummary| object.access.is_some() && object.is_claimed();
-    objects.iter().max_by(|one, other| {
-        is_decided(one)
-            .cmp(&is_decided(other))
-            .then_with(|| one.claim_epoch().cmp(&other.claim_epoch()))
-            .then_with(|| one.access.is_some().cmp(&other.access.is_some()))
-            .then_with(|| other.created.cmp(&one.created))
-            .then_with(|| other.namespace.cmp(&one.namespace))
-    })
+    objects.iter().max_by_key(|&object| precedence(object))
+}
+
+/// Returns the rules of [`valid_object`], most important first. The greater value wins.
+fn precedence(object: &AgentSummary) -> impl Ord {
+    let has_decision = object.access.is_some();
+    (
+        // A user's decision wins only if the agent was ever there. Any user can create an object in their namespace.
+        has_decision && object.is_claimed(),
+        // An agent that moves to another namespace is claimed there with a higher claim epoch.
+        object.claim_epoch(),
+        has_decision,
+        // The older object wins, and then the first namespace.
+        Reverse(object.created),
+        Reverse(&object.namespace),
+    )
 }
 
 /// Returns the surplus objects of an agent. A replica that stops during a move leaves the old object behind. Objects

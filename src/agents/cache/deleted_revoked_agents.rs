@@ -20,12 +20,19 @@ pub struct DeletedRevokedAgents(HashMap<(Arc<str>, InstanceUid), Timestamp>);
 impl DeletedRevokedAgents {
     /// Processes the deletion of an Agent.
     pub fn record_deletion(&mut self, agent: &AgentSummary, now: Timestamp) {
-        if agent.access == Some(Access::Revoked) {
-            let oldest = (self.0.len() >= MAX_ENTRIES).then(|| self.0.iter().min_by_key(|(_, at)| **at)).flatten();
-            if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
-                self.0.remove(&oldest);
-            }
-            self.0.insert((Arc::clone(&agent.namespace), agent.uid), now);
+        if agent.access != Some(Access::Revoked) {
+            return;
+        }
+        if self.0.len() >= MAX_ENTRIES {
+            self.remove_oldest();
+        }
+        self.0.insert((Arc::clone(&agent.namespace), agent.uid), now);
+    }
+
+    fn remove_oldest(&mut self) {
+        let oldest = self.0.iter().min_by_key(|(_, deleted_at)| **deleted_at).map(|(key, _)| key.clone());
+        if let Some(oldest) = oldest {
+            self.0.remove(&oldest);
         }
     }
 

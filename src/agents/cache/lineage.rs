@@ -30,11 +30,11 @@ impl Lineage {
             if let Some(link) = change.before.as_deref().and_then(link) {
                 self.successors.remove(&link);
             }
-            if let Some(link) = change.after.as_deref().and_then(link) {
-                if let Some((_, after)) = self.inherit(&link.1, agents) {
-                    change.after = Some(after);
+            if let Some((predecessor, key)) = change.after.as_deref().and_then(link) {
+                if let Some(inherited) = self.inherit(&key, agents) {
+                    change.after = inherited.after;
                 }
-                self.successors.insert(link);
+                self.successors.insert((predecessor, key));
             }
         }
         // The list grows while the loop runs. It ends, because an object is added only if its access changes, and all
@@ -46,8 +46,8 @@ impl Lineage {
                 continue;
             }
             for key in self.successors_of(change.uid) {
-                if let Some((before, after)) = self.inherit(key, agents) {
-                    changes.push(AgentChange { uid: key.0, before: Some(before), after: Some(after) });
+                if let Some(inherited) = self.inherit(key, agents) {
+                    changes.push(inherited);
                 }
             }
         }
@@ -59,28 +59,25 @@ impl Lineage {
         self.successors.range(first..).take_while(move |(predecessor, _)| *predecessor == uid).map(|(_, key)| key)
     }
 
-    /// Sets the access of an object from its spec and its predecessor. Returns the summaries before and after a change.
-    fn inherit(
-        &self,
-        key: &AgentCacheKey,
-        agents: &mut AgentObjects,
-    ) -> Option<(Arc<AgentSummary>, Arc<AgentSummary>)> {
+    /// Sets the access of an object from its spec and its predecessor. Returns the change, if there is one.
+    fn inherit(&self, key: &AgentCacheKey, agents: &mut AgentObjects) -> Option<AgentChange> {
         let before = Arc::clone(agents.get(key)?);
         let predecessor = before.predecessor?;
+        let is_revoked_in =
+            |namespace: &str| is_revoked(agents.get(&(predecessor, namespace.into())).map(AsRef::as_ref));
         // Users of other namespaces must not control this agent.
-        let is_predecessor_revoked = [&key.1, &self.own_namespace]
-            .into_iter()
-            .any(|namespace| is_revoked(agents.get(&(predecessor, namespace.clone())).map(AsRef::as_ref)));
+        let is_predecessor_revoked = is_revoked_in(&before.namespace) || is_revoked_in(&self.own_namespace);
         let access = if is_predecessor_revoked { Some(Access::Revoked) } else { before.spec_access };
         if access == before.access {
             return None;
         }
         let after = Arc::new(AgentSummary { access, ..AgentSummary::clone(&before) });
         *agents.get_mut(key)? = Arc::clone(&after);
-        Some((before, after))
+        Some(AgentChange { uid: before.uid, before: Some(before), after: Some(after) })
     }
 }
 
+/// Returns the entry of an object in [`Lineage::successors`], if it has a predecessor.
 fn link(agent: &AgentSummary) -> Option<(InstanceUid, AgentCacheKey)> {
     Some((agent.predecessor?, (agent.uid, Box::from(&*agent.namespace))))
 }

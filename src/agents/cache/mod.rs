@@ -50,7 +50,10 @@ impl AgentChange {
     fn lost_revocation(&self) -> Option<&AgentSummary> {
         let before = self.before.as_deref()?;
         let Some(after) = &self.after else { return Some(before) };
-        (before.inherits_revocation() && after.access != before.access).then_some(before)
+        if before.inherits_revocation() && after.access != before.access {
+            return Some(before);
+        }
+        None
     }
 }
 
@@ -99,24 +102,29 @@ impl AgentCache {
         self.shared.state.write().budget = watches.budget().clone();
         let mut events = watches.watch_guarded::<ObservedAgent>(&scope, &watch_config(), Kept::Summary);
         while let Some((part, event)) = events.next().await {
-            self.apply_event(
-                &part,
-                map_event(event, |agent| agent.0.unwrap_or_else(|it| ObservedAgent::unreadable(it.metadata))),
-            );
+            let event = map_event(event, |agent| match agent.0 {
+                Ok(agent) => agent,
+                Err(unreadable) => ObservedAgent::unreadable(unreadable.metadata),
+            });
+            self.apply_event(&part, event);
         }
     }
 
     fn apply_event(&self, part: &WatchNamespace, event: Event<ObservedAgent>) {
-        let (changes, synced) = {
-            let mut state = self.shared.state.write();
-            let changes = state.apply(part, event);
-            // Keep the lock, so that a reader sees either a revoked object or its deletion.
-            for agent in changes.iter().filter_map(AgentChange::lost_revocation) {
-                self.deleted_revoked_agents().record_deletion(agent, Timestamp::now());
-            }
-            (changes, state.agents.is_complete())
-        };
-        self.shared.synced.send_if_modified(|was| std::mem::replace(was, synced) != synced);
+        let mut state = self.shared.state.write();
+        let changes = state.apply(part, event);
+        // Keep the lock, so that a reader sees either a revoked object or its deletion.
+        for agent in changes.iter().filter_map(AgentChange::lost_revocation) {
+            self.deleted_revoked_agents().record_deletion(agent, Timestamp::now());
+        }
+        let is_synced = state.agents.is_complete();
+        drop(state);
+
+        self.shared.synced.send_if_modified(|synced| {
+            let has_changed = *synced != is_synced;
+            *synced = is_synced;
+            has_changed
+        });
         if changes.is_empty() {
             return;
         }
@@ -192,7 +200,9 @@ type AgentObjects = ObjectCache<Arc<AgentSummary>, AgentCacheKey>;
 
 impl ObjectCacheKey for AgentCacheKey {
     fn of_object(object: &impl Resource) -> Option<Self> {
-        Some((instance_uid_from_name(object.meta())?, object.meta().namespace.as_deref()?.into()))
+        let uid = instance_uid_from_name(object.meta())?;
+        let namespace = object.meta().namespace.as_deref()?;
+        Some((uid, namespace.into()))
     }
 
     fn namespace(&self) -> &str {
@@ -232,36 +242,32 @@ impl CachedAgents {
     }
 
     fn apply(&mut self, part: &WatchNamespace, event: Event<ObservedAgent>) -> Vec<AgentChange> {
-        let changes = self.agents.apply(part, event, |agent| {
+        let updates = self.agents.apply(part, event, |agent| {
             let summary = summarise(agent, &mut self.interner)?;
             Some(Arc::new(within_share(summary, &self.budget)))
         });
-        let changes = changes.into_iter().map(|change| {
-            let (before, after) = (change.previous, self.agents.get(&change.key).cloned());
-            before.iter().for_each(|agent| self.count(agent, -1));
-            after.iter().for_each(|agent| self.count(agent, 1));
-            AgentChange { uid: change.key.0, before, after }
-        });
-        let changes = changes.collect();
+        let mut changes = Vec::new();
+        for update in updates {
+            let before = update.previous;
+            let after = self.agents.get(&update.key).cloned();
+            if let Some(before) = &before {
+                self.count(before, -1);
+            }
+            if let Some(after) = &after {
+                self.count(after, 1);
+            }
+            let (uid, _namespace) = update.key;
+            changes.push(AgentChange { uid, before, after });
+        }
         self.lineage.apply(changes, &mut self.agents)
     }
 
     /// Adds an object to the counts of its namespace and of its client, or subtracts it.
     fn count(&mut self, agent: &AgentSummary, change: isize) {
         self.charge(agent, change);
-        let of_client = agent.client_key.as_ref().map(|client| (&mut self.clients, client));
-        for (counts, key) in of_client.into_iter().chain([(&mut self.counts, &agent.namespace)]) {
-            let count = counts.entry(Arc::clone(key)).or_default();
-            count.agents = count.agents.saturating_add_signed(change);
-            if agent.never_matched() {
-                count.never_matched = count.never_matched.saturating_add_signed(change);
-            }
-            if agent.is_pending() {
-                count.pending = count.pending.saturating_add_signed(change);
-            }
-            if count.agents == 0 {
-                counts.remove(key);
-            }
+        count_under(&agent.namespace, &mut self.counts, agent, change);
+        if let Some(client) = &agent.client_key {
+            count_under(client, &mut self.clients, agent, change);
         }
     }
 
@@ -270,16 +276,36 @@ impl CachedAgents {
     fn charge(&mut self, agent: &AgentSummary, change: isize) {
         let key = share_key(agent);
         let reservation = self.reservations.entry(key).or_insert_with(|| self.budget.account(key).empty());
-        reservation.record(reservation.bytes().saturating_add_signed(change * agent.memory_bytes().cast_signed()));
+        let bytes = change * agent.memory_bytes().cast_signed();
+        reservation.record(reservation.bytes().saturating_add_signed(bytes));
         if reservation.bytes() == 0 {
             self.reservations.remove(&key);
         }
     }
 }
 
+/// Adds an object to the counts under one key, or subtracts it. Removes counts without any object.
+fn count_under(key: &Arc<str>, all: &mut HashMap<Arc<str>, AgentObjectCounts>, agent: &AgentSummary, change: isize) {
+    let counts = all.entry(Arc::clone(key)).or_default();
+    counts.agents = counts.agents.saturating_add_signed(change);
+    if agent.never_matched() {
+        counts.never_matched = counts.never_matched.saturating_add_signed(change);
+    }
+    if agent.is_pending() {
+        counts.pending = counts.pending.saturating_add_signed(change);
+    }
+    if counts.agents == 0 {
+        all.remove(key);
+    }
+}
+
+/// Returns the share of the memory that pays for an object.
 fn share_key(agent: &AgentSummary) -> ShareKey {
     let identity = agent.identity.as_deref().and_then(Identity::parse);
-    let namespace = identity.as_ref().map_or(Some(&*agent.namespace), Identity::namespace);
+    let namespace = match &identity {
+        Some(identity) => identity.namespace(),
+        None => Some(&*agent.namespace),
+    };
     ShareKey::of(agent.client_key.as_deref().unwrap_or("agents"), namespace)
 }
 

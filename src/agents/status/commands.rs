@@ -5,11 +5,11 @@
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use opamp::InstanceUid;
+use opamp::{InstanceUid, capabilities::CapabilitySet, messages::AgentCapabilities as Capability};
 use opamp_operator_api::{
     agent::{AgentSpec, AgentStatus},
-    command::GrantedCommand,
-    condition::{ConditionStatus, ConditionType, find, merge},
+    command::{CommandRequest, GrantedCommand},
+    condition::{ConditionType, DesiredCondition, is_true, merge},
     reasons::AgentReason,
 };
 use opamp_operator_core::agent_summary::due_at;
@@ -28,11 +28,13 @@ pub struct RequestedCommands<'a> {
 impl RequestedCommands<'_> {
     /// Grants a restart that is due, in a status that this replica owns.
     pub fn grant(&self, status: &mut AgentStatus) {
-        let (Some(request), Some(connection)) = (&self.spec.restart, &status.connection) else { return };
-        let is_due = due_at(self.uid, Some(request), status.commands.restart.as_ref()).is_some_and(|at| at <= self.now);
-        if !is_due || !is_connected(status) || !accepts_restart(status) {
+        let Some(request) = &self.spec.restart else { return };
+        let Some(due) = due_at(self.uid, Some(request), status.commands.restart.as_ref()) else { return };
+        if self.now < due || !is_connected(status) || !accepts_restart(status) {
             return;
         }
+        let Some(connection) = &status.connection else { return };
+        // The status contains whole seconds.
         let Ok(requested_at) = Timestamp::from_second(request.requested_at.0.as_second()) else { return };
         let incarnation = connection.incarnation.clone();
         status.commands.restart = Some(GrantedCommand { requested_at: Time(requested_at), incarnation });
@@ -43,30 +45,32 @@ impl RequestedCommands<'_> {
 
     /// Sets the condition `CommandSent`, or removes it if the spec contains no command.
     pub fn set_condition(&self, status: &mut AgentStatus, previous: &[Condition]) {
-        let desired = self.reason(status).map(|(reason, message)| reason.condition_with(message));
         status.conditions.retain(|condition| condition.type_ != ConditionType::CommandSent.as_str());
-        status.conditions.extend(merge(previous, Vec::from_iter(desired), Some(status.observed_generation), self.now));
+        let Some(request) = &self.spec.restart else { return };
+        let desired = self.restart_condition(request, status);
+        let mut conditions = merge(previous, vec![desired], Some(status.observed_generation), self.now);
+        status.conditions.append(&mut conditions);
     }
 
-    fn reason(&self, status: &AgentStatus) -> Option<(AgentReason, String)> {
-        let request = self.spec.restart.as_ref()?;
-        let Some(at) = due_at(self.uid, Some(request), status.commands.restart.as_ref()) else {
-            return Some((AgentReason::CommandGranted, String::new()));
+    fn restart_condition(&self, request: &CommandRequest, status: &AgentStatus) -> DesiredCondition {
+        let Some(due) = due_at(self.uid, Some(request), status.commands.restart.as_ref()) else {
+            return AgentReason::CommandGranted.condition_with("");
         };
-        Some(if !accepts_restart(status) {
-            (AgentReason::RestartUnsupported, "enable the capability AcceptsRestartCommand in the agent".into())
-        } else if !is_connected(status) {
-            (AgentReason::AgentOffline, "spec.restart waits until the agent connects".into())
-        } else {
-            (AgentReason::CommandScheduled, format!("spec.restart is due at {at:.0}"))
-        })
+        if !accepts_restart(status) {
+            let message = "enable the capability AcceptsRestartCommand in the agent";
+            return AgentReason::RestartUnsupported.condition_with(message);
+        }
+        if !is_connected(status) {
+            return AgentReason::AgentOffline.condition_with("spec.restart waits until the agent connects");
+        }
+        AgentReason::CommandScheduled.condition_with(format!("spec.restart is due at {due:.0}"))
     }
 }
 
 fn accepts_restart(status: &AgentStatus) -> bool {
-    status.capabilities.iter().any(|capability| capability == "AcceptsRestartCommand")
+    CapabilitySet::from_names(&status.capabilities).has(Capability::AcceptsRestartCommand)
 }
 
 fn is_connected(status: &AgentStatus) -> bool {
-    find(&status.conditions, ConditionType::Connected).is_some_and(|it| it.status == ConditionStatus::True.as_str())
+    is_true(&status.conditions, ConditionType::Connected)
 }

@@ -4,12 +4,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use opamp::{
     messages::AgentCapabilities as Capability,
     offers::{OfferKind, OfferState},
-    reports::AgentRecord,
+    reports::{AgentRecord, Health},
     session::SessionEnd,
     text::{ERROR_LIMIT, shorten},
 };
 use opamp_operator_api::{
-    condition::{ConditionType, DesiredCondition, find},
+    condition::{ConditionStatus, ConditionType, DesiredCondition, find},
     reasons::AgentReason,
 };
 use opamp_operator_core::{agent_summary::Acceptance, rollout::offer_kinds::prerequisites};
@@ -18,7 +18,7 @@ use super::view::{
     AgentView, AssignmentView, FleetOfferView, FleetView, IssuedCertificateView, LivenessView, OfferConditionView,
     UnmatchedCause,
 };
-use crate::agents::status::encoding::{self, DENIED_MESSAGE, REVOKED_MESSAGE, approval_command};
+use crate::agents::status::encoding::{self, DENIED_MESSAGE, NO_CAUSE, REVOKED_MESSAGE, approval_command, cause};
 
 /// The messages of `ConfigApplied` for an agent without a fleet, and for one that waits for approval.
 pub(super) const NOT_MATCHED: &str = "no fleet selects the agent";
@@ -31,18 +31,23 @@ pub(super) fn desired_conditions(
     record: &AgentRecord,
     previous: &[Condition],
 ) -> Vec<DesiredCondition> {
-    let prerequisites = prerequisites().filter_map(|(kind, condition)| match &view.prerequisites[kind] {
-        OfferConditionView::Nothing => None,
-        OfferConditionView::Undetermined => known_reason(previous, condition),
-        OfferConditionView::Known(reason, message) => Some((*reason, message.clone())),
-    });
-    let reported = [matched(&view.assignment), connected(view.connection.liveness)]
-        .into_iter()
-        .chain(certificate_issued(view))
-        .chain(prerequisites)
-        .chain([config_applied(view, record), healthy(record, previous)])
-        .map(|(reason, message)| (reason, shorten(&message, ERROR_LIMIT)));
-    encoding::conditions(std::iter::once(accepted(view)).chain(reported).collect())
+    let mut found = vec![matched(&view.assignment), connected(view.connection.liveness)];
+    if let Some(certificate) = certificate_issued(view) {
+        found.push(certificate);
+    }
+    for (kind, condition) in prerequisites() {
+        if let Some(prerequisite) = prerequisite(&view.prerequisites[kind], condition, previous) {
+            found.push(prerequisite);
+        }
+    }
+    found.push(config_applied(view, record));
+    found.push(healthy(record, previous));
+    for (_, message) in &mut found {
+        *message = shorten(message, ERROR_LIMIT);
+    }
+    // Its message may be a command, which must stay complete.
+    found.insert(0, accepted(view));
+    encoding::conditions(found)
 }
 
 fn accepted(view: &AgentView) -> (AgentReason, String) {
@@ -105,23 +110,48 @@ fn certificate_issued(view: &AgentView) -> Option<(AgentReason, String)> {
     })
 }
 
+fn prerequisite(
+    view: &OfferConditionView,
+    condition: ConditionType,
+    previous: &[Condition],
+) -> Option<(AgentReason, String)> {
+    match view {
+        OfferConditionView::Nothing => None,
+        OfferConditionView::Undetermined => known_reason(previous, condition),
+        OfferConditionView::Known(reason, message) => Some((*reason, message.clone())),
+    }
+}
+
 fn healthy(record: &AgentRecord, previous: &[Condition]) -> (AgentReason, String) {
-    match &record.health {
-        Some(health) if health.healthy => (AgentReason::ReportedHealthy, String::new()),
-        Some(health) => {
-            let reported = [&*health.last_error, &*health.status].into_iter().find(|text| !text.is_empty());
-            let component = || {
-                let component = health.unhealthy_components.first()?;
-                Some(format!("{}: {}", component.path, component.last_error))
-            };
-            let message =
-                reported.map(String::from).or_else(component).unwrap_or_else(|| "the agent reported no cause".into());
-            (AgentReason::ReportedUnhealthy, message)
+    if let Some(health) = &record.health {
+        if health.healthy {
+            return (AgentReason::ReportedHealthy, String::new());
         }
-        None if record.capabilities.has(Capability::ReportsHealth) => known_reason(previous, ConditionType::Healthy)
-            .filter(|(reason, _)| *reason != AgentReason::HealthUnsupported)
-            .unwrap_or_else(|| (AgentReason::HealthPending, "the agent has not reported its health yet".into())),
-        None => (AgentReason::HealthUnsupported, "the agent does not report its health".into()),
+        return (AgentReason::ReportedUnhealthy, unhealthy_cause(health));
+    }
+    if !record.capabilities.has(Capability::ReportsHealth) {
+        return (AgentReason::HealthUnsupported, "the agent does not report its health".into());
+    }
+    // The agent may have reported its health to an earlier process.
+    match known_reason(previous, ConditionType::Healthy) {
+        None | Some((AgentReason::HealthUnsupported, _)) => {
+            (AgentReason::HealthPending, "the agent has not reported its health yet".into())
+        }
+        Some(known) => known,
+    }
+}
+
+/// Returns the most specific cause that an unhealthy agent reports.
+fn unhealthy_cause(health: &Health) -> String {
+    if !health.last_error.is_empty() {
+        return String::from(&*health.last_error);
+    }
+    if !health.status.is_empty() {
+        return String::from(&*health.status);
+    }
+    match health.unhealthy_components.first() {
+        Some(component) => format!("{}: {}", component.path, component.last_error),
+        None => NO_CAUSE.into(),
     }
 }
 
@@ -142,53 +172,60 @@ fn config_applied(view: &AgentView, record: &AgentRecord) -> (AgentReason, Strin
         FleetOfferView::NotRendered { reason, message, .. } => (*reason, message.clone()),
         FleetOfferView::Offer { remote_config: None, .. } => (AgentReason::NothingToApply, String::new()),
         FleetOfferView::Offer { remote_config: Some(offered), .. } => {
-            let result = offer_result(record, offered.as_bytes());
+            let (reason, message) = offer_result(record, offered.as_bytes());
             // The agent may have got the configuration before the operator began to withhold it.
-            let is_unanswered = matches!(result.0, AgentReason::Pending | AgentReason::ReportUnsupported);
+            let is_unanswered = matches!(reason, AgentReason::Pending | AgentReason::ReportUnsupported);
             if is_unanswered
-                && let OfferConditionView::Known(reason, why) = &view.prerequisites[OfferKind::RemoteConfig]
+                && let OfferConditionView::Known(withheld, why) = &view.prerequisites[OfferKind::RemoteConfig]
             {
-                return (*reason, why.clone());
+                return (*withheld, why.clone());
             }
-            result
+            (reason, message)
         }
     }
 }
 
 /// Returns the result of the offered configuration. Ignores reports about any other configuration.
 pub(crate) fn offer_result(record: &AgentRecord, offered: &[u8]) -> (AgentReason, String) {
-    let report = record.offers[OfferKind::RemoteConfig].report.as_deref().filter(|report| report.hash == offered);
-    let failed = record.offers[OfferKind::RemoteConfig].failed.as_deref().filter(|failed| failed.hash == offered);
-    let withheld = record.collectors.as_ref().and_then(|it| it.withheld.as_ref());
-    let withheld = withheld.filter(|(hash, _)| hash.as_bytes() == offered).map(|(_, reason)| reason);
-    let failed = withheld.or_else(|| Some(&failed?.error));
-    match report.map(|report| (report.state, &report.error)) {
-        Some((OfferState::Applied, _)) => (AgentReason::Applied, String::new()),
-        Some((OfferState::Failed, error)) => (AgentReason::ConfigFailed, error_or_default(error)),
-        Some((OfferState::Applying, _)) => (AgentReason::Applying, "the agent is applying the configuration".into()),
-        Some((OfferState::Unset | OfferState::Unknown(_), _)) | None => match failed {
-            Some(error) => (AgentReason::ConfigFailed, error_or_default(error)),
-            None if record.capabilities.has(Capability::ReportsRemoteConfig) => {
-                (AgentReason::Pending, "the agent has not reported on the configuration yet".into())
-            }
-            None => (AgentReason::ReportUnsupported, "the agent does not report the result".into()),
-        },
+    let offer = &record.offers[OfferKind::RemoteConfig];
+    if let Some(report) = &offer.report
+        && report.hash == offered
+    {
+        match report.state {
+            OfferState::Applied => return (AgentReason::Applied, String::new()),
+            OfferState::Failed => return (AgentReason::ConfigFailed, cause(&report.error).into()),
+            OfferState::Applying => return (AgentReason::Applying, "the agent is applying the configuration".into()),
+            OfferState::Unset | OfferState::Unknown(_) => {}
+        }
     }
+    // The operator withholds a configuration that would make an `otel_bridge` delete a collector.
+    if let Some(collectors) = &record.collectors
+        && let Some((hash, why)) = &collectors.withheld
+        && hash.as_bytes() == offered
+    {
+        return (AgentReason::ConfigFailed, cause(why).into());
+    }
+    // The agent may have reported on another configuration since this one failed.
+    if let Some(failed) = &offer.failed
+        && failed.hash == offered
+    {
+        return (AgentReason::ConfigFailed, cause(&failed.error).into());
+    }
+    if !record.capabilities.has(Capability::ReportsRemoteConfig) {
+        return (AgentReason::ReportUnsupported, "the agent does not report the result".into());
+    }
+    (AgentReason::Pending, "the agent has not reported on the configuration yet".into())
 }
 
 /// Returns the reason and message of a condition, if this version knows the reason and it matches the condition's type
 /// and status.
 pub(super) fn known_reason(conditions: &[Condition], kind: ConditionType) -> Option<(AgentReason, String)> {
     let condition = find(conditions, kind)?;
-    let reason = AgentReason::ALL.iter().find(|reason| {
-        let declared = reason.declaration().name == condition.reason;
-        declared && reason.condition() == kind && reason.verdict().as_str() == condition.status
-    })?;
-    Some((*reason, condition.message.clone()))
-}
-
-fn error_or_default(error: &str) -> String {
-    if error.is_empty() { "the agent reported no cause".into() } else { error.into() }
+    let reason = AgentReason::from_name(&condition.reason)?;
+    if reason.condition() != kind || reason.verdict() != ConditionStatus::of(condition) {
+        return None;
+    }
+    Some((reason, condition.message.clone()))
 }
 
 #[cfg(test)]

@@ -76,14 +76,17 @@ pub fn pending(status: &AgentStatus, command: &str, now: Timestamp) -> AgentStat
 /// `fleet_uid` is the `metadata.uid` of the fleet that selects the agent.
 #[must_use]
 pub fn admitted(status: &AgentStatus, fleet_uid: Option<&str>, now: Timestamp) -> AgentStatus {
-    let is_unmet = |condition: &Condition| condition.status != ConditionStatus::True.as_str();
-    if !find(&status.conditions, ConditionType::Accepted).is_some_and(is_unmet) {
+    if !is_unmet(status, ConditionType::Accepted) {
         return status.clone();
     }
-    let was_withheld = find(&status.conditions, ConditionType::ConfigApplied)
-        .is_some_and(|condition| condition.reason == AgentReason::NotAccepted.declaration().name);
-    let applied = fleet_uid.filter(|_| was_withheld).map(|fleet_uid| config_applied(status, fleet_uid));
-    let changes: Vec<_> = std::iter::once((AgentReason::Admitted, String::new())).chain(applied).collect();
+    let mut changes = vec![(AgentReason::Admitted, String::new())];
+    let applied = find(&status.conditions, ConditionType::ConfigApplied);
+    let reason = applied.and_then(|applied| AgentReason::from_name(&applied.reason));
+    if reason == Some(AgentReason::NotAccepted)
+        && let Some(fleet_uid) = fleet_uid
+    {
+        changes.push(config_applied(status, fleet_uid));
+    }
     AgentStatus { conditions: update_conditions(status, &changes, now), ..status.clone() }
 }
 
@@ -101,8 +104,8 @@ pub fn with_effective_config_detail(mut status: AgentStatus, detail: EffectiveCo
 
 /// Returns the result of the fleet's last offer, as far as the status shows it.
 fn config_applied(status: &AgentStatus, fleet_uid: &str) -> (AgentReason, String) {
-    let has_capability = |capability: &str| status.capabilities.iter().any(|name| name == capability);
-    if !has_capability("AcceptsRemoteConfig") {
+    let capabilities = CapabilitySet::from_names(&status.capabilities);
+    if !capabilities.has(Capability::AcceptsRemoteConfig) {
         return (AgentReason::Unsupported, "the agent does not accept remote configuration".into());
     }
     if status.revision.as_ref().is_none_or(|revision| revision.fleet_uid != fleet_uid) {
@@ -110,37 +113,49 @@ fn config_applied(status: &AgentStatus, fleet_uid: &str) -> (AgentReason, String
     }
     let offered = status.remote_config.as_ref().and_then(|config| hex::decode(config.offered.as_deref()?).ok());
     let Some(offered) = offered else { return (AgentReason::NothingToApply, String::new()) };
-    let reports = if has_capability("ReportsRemoteConfig") { Capability::ReportsRemoteConfig as u64 } else { 0 };
-    let record = AgentRecord { capabilities: CapabilitySet::from_bits(reports), ..record_from_status(status) };
+    let record = AgentRecord { capabilities, ..record_from_status(status) };
     offer_result(&record, &offered)
 }
 
 /// Returns the conditions with these changes and the resulting `Ready`. Keeps conditions that this version does not
 /// know.
 fn update_conditions(status: &AgentStatus, changes: &[(AgentReason, String)], now: Timestamp) -> Vec<Condition> {
-    use ConditionType::{Accepted, ConfigApplied, Connected, Healthy, Matched};
     let previous = &status.conditions;
-    let current = |kind: ConditionType| {
-        let change = changes.iter().find(|(reason, _)| reason.condition() == kind);
-        change.cloned().or_else(|| known_reason(previous, kind))
-    };
-    // The conditions that `Ready` depends on, most important first.
-    let first = [Accepted, Matched, Connected].into_iter().chain(prerequisites().map(|(_, condition)| condition));
-    let found = first.chain([ConfigApplied, Healthy]).filter_map(current).collect();
-    let generation = Some(status.observed_generation).filter(|generation| *generation >= 0);
+    let mut found = Vec::new();
+    for kind in conditions_behind_ready() {
+        if let Some(change) = changes.iter().find(|(reason, _)| reason.condition() == kind) {
+            found.push(change.clone());
+        } else if let Some(unchanged) = known_reason(previous, kind) {
+            found.push(unchanged);
+        }
+    }
+    // The generation is -1 in a status that no replica has written.
+    let generation = (status.observed_generation >= 0).then_some(status.observed_generation);
     let mut conditions = merge(previous, encoding::conditions(found), generation, now);
-    let unknown: Vec<Condition> =
-        previous.iter().filter(|old| conditions.iter().all(|new| new.type_ != old.type_)).cloned().collect();
-    conditions.extend(unknown);
+    let mut unknown = previous.clone();
+    unknown.retain(|old| conditions.iter().all(|new| new.type_ != old.type_));
+    conditions.append(&mut unknown);
     conditions
+}
+
+/// Returns the conditions that `Ready` depends on, most important first.
+fn conditions_behind_ready() -> Vec<ConditionType> {
+    let mut kinds = vec![ConditionType::Accepted, ConditionType::Matched, ConditionType::Connected];
+    kinds.extend(prerequisites().map(|(_, condition)| condition));
+    kinds.extend([ConditionType::ConfigApplied, ConditionType::Healthy]);
+    kinds
 }
 
 /// Returns whether the leader may write this status. It may if the agent is not connected, because its last owner has
 /// then handed the status over.
 #[must_use]
 pub fn is_handed_over(status: &AgentStatus) -> bool {
-    find(&status.conditions, ConditionType::Connected)
-        .is_some_and(|connected| connected.status != ConditionStatus::True.as_str())
+    is_unmet(status, ConditionType::Connected)
+}
+
+/// Returns whether the status contains this condition, and it is `False` or `Unknown`.
+fn is_unmet(status: &AgentStatus, kind: ConditionType) -> bool {
+    find(&status.conditions, kind).is_some_and(|condition| ConditionStatus::of(condition) != ConditionStatus::True)
 }
 
 #[cfg(test)]

@@ -12,6 +12,14 @@ const READY_LIMIT: usize = 172;
 /// The maximum length in bytes of an error whose complete text is elsewhere in the status, mostly in a condition.
 pub(super) const SHORT_ERROR_LIMIT: usize = 96;
 
+/// The message for a failure that the agent does not explain.
+pub(super) const NO_CAUSE: &str = "the agent reported no cause";
+
+/// Returns the error that an agent has reported, or says that it is empty.
+pub(super) fn cause(error: &str) -> &str {
+    if error.is_empty() { NO_CAUSE } else { error }
+}
+
 /// The condition message of a denied agent. It tells the user how to admit the agent again.
 pub const DENIED_MESSAGE: &str = "spec.access is Denied; set it to Approved to admit the agent";
 
@@ -32,5 +40,9 @@ pub fn approval_command(namespace: &str, uid: &InstanceUid) -> String {
 pub fn conditions(found: Vec<(AgentReason, String)>) -> Vec<DesiredCondition> {
     let mut ready = agent_ready(&found);
     ready.message = shorten(&ready.message, READY_LIMIT);
-    std::iter::once(ready).chain(found.into_iter().map(|(reason, message)| reason.condition_with(message))).collect()
+    let mut conditions = vec![ready];
+    for (reason, message) in found {
+        conditions.push(reason.condition_with(message));
+    }
+    conditions
 }

@@ -24,13 +24,14 @@ pub type Labels = BTreeMap<&'static str, Option<String>>;
 /// attributes stay unchanged.
 #[must_use]
 pub fn labels(view: &AgentView) -> Labels {
-    let fleet = (FLEET_LABEL, view.fleet().map(|fleet| fleet.name.clone()));
-    let described = view.record.description.iter().flat_map(|description| {
-        LABELS.iter().map(|(label, attribute)| {
-            (*label, description.get(attribute).filter(|value| is_legal(value)).map(ToOwned::to_owned))
-        })
-    });
-    let mut labels: Labels = std::iter::once(fleet).chain(described).collect();
+    let mut labels = Labels::new();
+    labels.insert(FLEET_LABEL, view.fleet().map(|fleet| fleet.name.clone()));
+    if let Some(description) = &view.record.description {
+        for (label, attribute) in LABELS {
+            let value = description.get(attribute).filter(|value| is_legal(value));
+            labels.insert(label, value.map(ToOwned::to_owned));
+        }
+    }
     if let Some(predecessor) = view.predecessor {
         labels.insert(PREDECESSOR_LABEL, Some(predecessor.to_string()));
     }
@@ -39,12 +40,12 @@ pub fn labels(view: &AgentView) -> Labels {
 
 /// Returns whether Kubernetes accepts the text as a label value. Rejects empty texts, because they have no meaning.
 fn is_legal(value: &str) -> bool {
-    let inner = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
-    let outer = |character: Option<char>| character.is_some_and(|character| character.is_ascii_alphanumeric());
+    let is_alphanumeric = |character: char| character.is_ascii_alphanumeric();
+    let is_permitted = |character: char| is_alphanumeric(character) || "-_.".contains(character);
     value.len() <= VALUE_LIMIT
-        && value.chars().all(inner)
-        && outer(value.chars().next())
-        && outer(value.chars().next_back())
+        && value.chars().all(is_permitted)
+        && value.starts_with(is_alphanumeric)
+        && value.ends_with(is_alphanumeric)
 }
 
 #[cfg(test)]

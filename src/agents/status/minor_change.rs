@@ -17,13 +17,21 @@ const MINOR_FIELDS: [&str; 6] =
 #[must_use]
 pub fn is_minor_change(patch: &Value, acknowledged: &Value, wanted: &Value) -> bool {
     let Value::Object(patch) = patch else { return false };
-    patch.iter().all(|(name, patch)| match name.as_str() {
-        "conditions" => condition_states(acknowledged) == condition_states(wanted),
-        name if OfferKind::ALL.into_iter().any(|kind| status_rules(kind).minor_fields.contains(&name)) => true,
-        name => MINOR_FIELDS.contains(&name) || is_minor_change(patch, acknowledged, wanted),
+    patch.iter().all(|(field, change)| {
+        if field == "conditions" {
+            return condition_states(acknowledged) == condition_states(wanted);
+        }
+        // Another field may contain minor ones, such as `remoteConfig.error`.
+        is_minor_field(field) || is_minor_change(change, acknowledged, wanted)
     })
 }
 
+fn is_minor_field(field: &str) -> bool {
+    let is_minor_for = |kind| status_rules(kind).minor_fields.contains(&field);
+    MINOR_FIELDS.contains(&field) || OfferKind::ALL.into_iter().any(is_minor_for)
+}
+
+/// Returns the type, status and reason of each condition.
 fn condition_states(status: &Value) -> Vec<[&Value; 3]> {
     let conditions = status["conditions"].as_array().into_iter().flatten();
     conditions.map(|condition| ["type", "status", "reason"].map(|part| &condition[part])).collect()

@@ -28,8 +28,8 @@ pub struct AgentView {
     pub predecessor: Option<InstanceUid>,
     /// The namespace in which the agent's object belongs. If the object is in another namespace, the writer moves it.
     pub namespace: String,
-    /// The number of the claim within this process. Each new number claims the status with the next epoch. To claim
-    /// the status again after another replica has claimed it, change the number.
+    /// The number of the claim within this process. Each new number claims the status with the next claim epoch. To
+    /// claim the status again after another replica has claimed it, change the number.
     pub claim_number: u64,
     /// What the agent has reported to this process.
     pub record: AgentRecord,

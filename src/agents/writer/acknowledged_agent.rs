@@ -32,10 +32,10 @@ pub(super) struct AcknowledgedAgent {
     /// If present, `status` omits these attributes. They share their memory with the session.
     attributes: Option<Attributes>,
     labels: Box<str>,
-    /// The epoch in the object's status.
-    epoch: i64,
-    /// The highest epoch seen so far, including that of a deleted object.
-    highest_seen_epoch: i64,
+    /// The claim epoch in the object's status.
+    claim_epoch: i64,
+    /// The highest claim epoch seen so far, including that of a deleted object.
+    highest_seen_claim_epoch: i64,
     claim: Claim,
     pub(super) state: AcknowledgedState,
     /// The object in another namespace that this one replaces. It must be deleted after this one is written.
@@ -48,7 +48,7 @@ pub(super) enum AcknowledgedState {
     /// The writer must find or create an object.
     #[default]
     Unknown,
-    /// The object was deleted, although the cache may still show it. The epochs of a new one continue.
+    /// The object was deleted, although the cache may still show it. The claim epochs of a new one continue.
     Deleted,
     /// The writer must read the object before the next write, because it may have changed.
     Stale,
@@ -62,19 +62,19 @@ enum Claim {
     /// This process has not claimed the status.
     #[default]
     None,
-    /// A claim was sent for this session. It is confirmed if the object has this epoch.
-    Sent { claim_number: u64, epoch: i64 },
+    /// A claim was sent for this session. It is confirmed if the object has this claim epoch.
+    Sent { claim_number: u64, claim_epoch: i64 },
     /// Another replica's session has claimed the status from this session.
     Lost { claim_number: u64 },
 }
 
 impl AcknowledgedAgent {
-    /// Creates the copy of an object that must be read first. Its epochs continue from `epoch`, which is that of a
-    /// deleted or replaced object.
-    pub(super) fn unread(namespace: &str, epoch: i64) -> Self {
+    /// Creates the copy of an object that must be read first. Its claim epochs continue from `claim_epoch`, which is
+    /// that of a deleted or replaced object.
+    pub(super) fn unread(namespace: &str, claim_epoch: i64) -> Self {
         Self {
             namespace: namespace.into(),
-            highest_seen_epoch: epoch,
+            highest_seen_claim_epoch: claim_epoch,
             state: AcknowledgedState::Stale,
             ..Self::default()
         }
@@ -84,18 +84,22 @@ impl AcknowledgedAgent {
     pub(super) fn update(&mut self, mut stored: DynamicObject, reported: Option<&Attributes>) {
         let spec = AgentSpec::deserialize(&stored.data["spec"]).ok();
         self.spec = spec.filter(|spec| spec.restart.is_some()).map(Box::new);
-        let (metadata, status) = (stored.metadata, &mut stored.data["status"]);
-        self.attributes = reported.filter(|reported| json!(attributes(reported)) == status["attributes"]).cloned();
-        if self.attributes.is_some() {
-            status["attributes"].take();
+        let metadata = stored.metadata;
+        let status = &mut stored.data["status"];
+        self.attributes = None;
+        if let Some(reported) = reported
+            && json!(attributes(reported)) == status["attributes"]
+        {
+            self.attributes = Some(reported.clone());
+            status["attributes"] = Value::Null;
         }
         self.object_uid = metadata.uid.unwrap_or_default().into();
         self.resource_version = metadata.resource_version.unwrap_or_default().into();
         self.generation = metadata.generation.unwrap_or_default();
         // A copy has the exact size. Shrinking the string would leave a gap in the heap.
         self.status = status.to_string().as_str().into();
-        self.epoch = status["connection"]["epoch"].as_i64().unwrap_or_default();
-        self.highest_seen_epoch = self.highest_seen_epoch.max(self.epoch);
+        self.claim_epoch = status["connection"]["epoch"].as_i64().unwrap_or_default();
+        self.highest_seen_claim_epoch = self.highest_seen_claim_epoch.max(self.claim_epoch);
         let mut labels = metadata.labels.unwrap_or_default();
         labels.retain(|label, _| label.starts_with(LABEL_PREFIX));
         self.labels = json!(labels).to_string().into();
@@ -113,38 +117,43 @@ impl AcknowledgedAgent {
     /// another replica's session owns the status. In the latter case, [`Self::lost_claim`] returns the number of
     /// the claim that this process had before.
     pub(super) fn update_after_read(&mut self, stored: DynamicObject, owner: &HolderIdentity) -> Option<AgentStatus> {
-        let is_first = self.resource_version.is_empty();
-        let previous_epoch = self.epoch;
+        let is_first_read = self.resource_version.is_empty();
+        let acknowledged_epoch = self.claim_epoch;
         self.update(stored, None);
+        if let Claim::Lost { .. } = self.claim {
+            return None;
+        }
         let status = self.read_status();
         let is_own =
             status.connection.as_ref().is_none_or(|connection| owner.is(&connection.replica, &connection.incarnation));
-        match self.claim {
-            Claim::Lost { .. } => return None,
-            // A replica that has seen a confirmed claim uses a higher epoch for its own claim.
-            Claim::Sent { claim_number, epoch } if !is_own && previous_epoch == epoch && self.epoch > epoch => {
+        if let Claim::Sent { claim_number, claim_epoch: sent_epoch } = self.claim {
+            let is_still_held = is_own && self.claim_epoch >= sent_epoch;
+            let was_confirmed = acknowledged_epoch == sent_epoch;
+            // A replica that has seen a confirmed claim uses a higher claim epoch for its own claim.
+            let is_superseded = was_confirmed && !is_own && self.claim_epoch > sent_epoch;
+            if is_superseded {
                 self.claim = Claim::Lost { claim_number };
+            } else if !is_still_held {
+                // The claim was not written, or the object was created again or restored from a backup.
+                self.claim = Claim::None;
             }
-            Claim::Sent { epoch, .. } if is_own && self.epoch >= epoch => {}
-            // The status is not claimed yet, or the object was created again or restored from a backup. Either way it
-            // must be claimed.
-            Claim::Sent { .. } | Claim::None => self.claim = Claim::None,
         }
-        (is_first || !is_own).then_some(status)
+        if is_first_read || !is_own { Some(status) } else { None }
     }
 
-    /// Returns the epoch with which this session writes: its own, or the next one if it has not claimed the status yet.
-    pub(super) fn epoch_for(&self, claim_number: u64) -> i64 {
+    /// Returns the claim epoch with which this session writes: its own, or the next one if it has not claimed the
+    /// status yet.
+    pub(super) fn claim_epoch_for(&self, claim_number: u64) -> i64 {
         match self.claim {
-            Claim::Sent { claim_number: claimed, epoch } if claimed == claim_number => epoch,
+            Claim::Sent { claim_number: claimed, claim_epoch } if claimed == claim_number => claim_epoch,
             // A user may have written any number into the status.
-            Claim::Sent { .. } | Claim::Lost { .. } | Claim::None => self.highest_seen_epoch.saturating_add(1),
+            Claim::Sent { .. } | Claim::Lost { .. } | Claim::None => self.highest_seen_claim_epoch.saturating_add(1),
         }
     }
 
     /// Records a claim. Call it before a status patch is sent, because the result of the patch may stay unknown.
     pub(super) fn record_claim(&mut self, claim_number: u64) {
-        self.claim = Claim::Sent { claim_number, epoch: self.epoch_for(claim_number) };
+        self.claim = Claim::Sent { claim_number, claim_epoch: self.claim_epoch_for(claim_number) };
     }
 
     /// Returns the number of the claim that this process has lost to another replica's session.
@@ -152,10 +161,10 @@ impl AcknowledgedAgent {
         if let Claim::Lost { claim_number } = self.claim { Some(claim_number) } else { None }
     }
 
-    /// Returns the highest epoch that was seen or sent.
-    pub(super) fn highest_epoch(&self) -> i64 {
-        let sent = if let Claim::Sent { epoch, .. } = self.claim { epoch } else { 0 };
-        self.highest_seen_epoch.max(sent)
+    /// Returns the highest claim epoch that was seen or sent.
+    pub(super) fn highest_claim_epoch(&self) -> i64 {
+        let sent = if let Claim::Sent { claim_epoch, .. } = self.claim { claim_epoch } else { 0 };
+        self.highest_seen_claim_epoch.max(sent)
     }
 
     /// Returns whether the watch shows this state of the object or an earlier one.
@@ -163,11 +172,9 @@ impl AcknowledgedAgent {
     /// Compares the `resourceVersion`s as numbers. Kubernetes documents this from 1.35. Earlier versions behave the
     /// same, because each `resourceVersion` is a revision of etcd, which only grows.
     pub(super) fn is_up_to_date_with(&self, cached: Option<&AgentSummary>) -> bool {
+        let Some(cached) = cached else { return false };
         let version = |text: &str| text.parse::<u64>().ok();
-        cached.is_some_and(|cached| {
-            *cached.object_uid == *self.object_uid
-                && version(&cached.resource_version) <= version(&self.resource_version)
-        })
+        cached.object_uid == self.object_uid && version(&cached.resource_version) <= version(&self.resource_version)
     }
 
     /// Returns the status as the API server returned it.
@@ -192,7 +199,7 @@ impl AcknowledgedAgent {
     /// object.
     pub(super) fn previous(&self) -> AgentStatus {
         match &self.replaced {
-            Some(replaced) if self.epoch == 0 => replaced.read_status(),
+            Some(replaced) if self.claim_epoch == 0 => replaced.read_status(),
             Some(_) | None => self.read_status(),
         }
     }
@@ -241,7 +248,7 @@ mod tests {
             (Some(_), None) => "claimed elsewhere",
             (Some(_), Some(_)) => "superseded",
         };
-        (copy.epoch_for(1), result)
+        (copy.claim_epoch_for(1), result)
     }
 
     #[test]
@@ -275,7 +282,7 @@ mod tests {
     fn failed_claim_does_not_consume_an_epoch() {
         let mut acknowledged = acknowledged();
         for _ in 0..3 {
-            assert_eq!(acknowledged.epoch_for(1), 5);
+            assert_eq!(acknowledged.claim_epoch_for(1), 5);
             acknowledged.record_claim(1);
         }
     }

@@ -33,7 +33,11 @@ impl AcknowledgedAgents {
         if let AcknowledgedState::Stale | AcknowledgedState::Current = object.state {
             self.idle.insert(uid, object);
         }
-        self.in_progress.remove(&uid) == Some(true) && self.handle_change(uid, cache)
+        let has_watch_event = self.in_progress.remove(&uid).unwrap_or(false);
+        if !has_watch_event {
+            return false;
+        }
+        self.handle_change(uid, cache)
     }
 
     /// Handles a watch event of an agent. Returns whether another client has changed the object, so that the writer must

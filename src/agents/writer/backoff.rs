@@ -42,8 +42,14 @@ impl Backoff {
             WriteScope::Everything => MINOR_CHANGE_INTERVAL,
             WriteScope::SkipMinorChange => MIN_INTERVAL,
         };
-        let after_write = self.written.map(|written| written + spacing);
-        [after_write, self.retry_at].into_iter().flatten().fold(now, Instant::max)
+        let mut earliest = now;
+        if let Some(written) = self.written {
+            earliest = earliest.max(written + spacing);
+        }
+        if let Some(retry_at) = self.retry_at {
+            earliest = earliest.max(retry_at);
+        }
+        earliest
     }
 
     /// Returns whether the agent has exceeded its share of writes. If the budget is short, such an agent comes last.

@@ -45,7 +45,8 @@ pub(super) struct ComponentNames {
 impl ComponentNames {
     /// Adds the list of an agent, unless it is known.
     pub(super) fn add(&self, view: &AgentView) {
-        let Some(names) = view.record.available_components.as_ref().and_then(|it| it.names.as_ref()) else { return };
+        let Some(components) = &view.record.available_components else { return };
+        let Some(names) = &components.names else { return };
         let mut namespaces = self.namespaces.lock();
         let lists = namespaces.entry(view.namespace.clone()).or_default();
         if !lists.values().any(|known| known == names) {
@@ -63,7 +64,9 @@ impl ComponentNames {
                 match publish(&lists, Api::namespaced(client.clone(), &namespace), requests).await {
                     Ok(()) => {}
                     // The namespace is gone.
-                    Err(RequestError::NotFound) => drop(self.namespaces.lock().remove(&namespace)),
+                    Err(RequestError::NotFound) => {
+                        self.namespaces.lock().remove(&namespace);
+                    }
                     Err(error @ RequestError::Refused(_)) => {
                         tracing::warn!(namespace, %error, "cannot write ConfigMap {COMPONENTS_CONFIG_MAP}");
                     }
@@ -77,9 +80,11 @@ impl ComponentNames {
 
 /// At the limit, replaces the list that the fewest sessions share.
 fn insert(lists: &mut NameLists, names: &Arc<str>) {
-    let rarest = lists.iter().min_by_key(|(_, names)| Arc::strong_count(names)).map(|(key, _)| key.clone());
-    if let Some(key) = rarest.filter(|_| lists.len() >= MAX_LISTS) {
-        lists.remove(&key);
+    if lists.len() >= MAX_LISTS {
+        let rarest = lists.iter().min_by_key(|(_, names)| Arc::strong_count(names)).map(|(key, _)| key.clone());
+        if let Some(rarest) = rarest {
+            lists.remove(&rarest);
+        }
     }
     lists.insert(names_key(names), Arc::clone(names));
 }
@@ -87,7 +92,8 @@ fn insert(lists: &mut NameLists, names: &Arc<str>) {
 async fn publish(lists: &NameLists, api: Api<ConfigMap>, requests: &ApiRequests) -> Result<(), RequestError> {
     let mut object = requests.send_after_pause(api.get_opt(COMPONENTS_CONFIG_MAP)).await?.unwrap_or_default();
     let Some(data) = merge(lists, &object.data.unwrap_or_default()) else { return Ok(()) };
-    (object.metadata.name, object.data) = (Some(COMPONENTS_CONFIG_MAP.into()), Some(data));
+    object.metadata.name = Some(COMPONENTS_CONFIG_MAP.into());
+    object.data = Some(data);
     let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
     match object.metadata.resource_version {
         Some(_) => requests.write(api.replace(COMPONENTS_CONFIG_MAP, &parameters, &object)).await.map(drop),
@@ -99,7 +105,8 @@ async fn publish(lists: &NameLists, api: Api<ConfigMap>, requests: &ApiRequests)
 fn merge(lists: &NameLists, stored: &BTreeMap<String, String>) -> Option<BTreeMap<String, String>> {
     let own = lists.iter().map(|(key, names)| (key.clone(), names.to_string()));
     let others = stored.clone().into_iter().filter(|(key, _)| !lists.contains_key(key));
-    Some(own.chain(others).take(MAX_LISTS).collect()).filter(|merged| merged != stored)
+    let merged: BTreeMap<String, String> = own.chain(others).take(MAX_LISTS).collect();
+    if merged == *stored { None } else { Some(merged) }
 }
 
 #[cfg(test)]

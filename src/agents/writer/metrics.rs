@@ -53,10 +53,10 @@ impl StatusWriterMetrics {
     }
 
     pub(super) fn set_counts(&self, waiting: usize, in_flight: usize, without_object: usize) {
-        let counts = [(&self.waiting, waiting), (&self.in_flight, in_flight), (&self.without_object, without_object)];
-        for (gauge, count) in counts {
-            gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
-        }
+        let value = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        self.waiting.set(value(waiting));
+        self.in_flight.set(value(in_flight));
+        self.without_object.set(value(without_object));
     }
 }
 

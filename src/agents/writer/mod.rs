@@ -38,7 +38,7 @@ use super::{
         component_names::ComponentNames,
         metrics::StatusWriterMetrics,
         object_limit::{ObjectLimits, ObjectQuota},
-        queue::{Urgency, WriteQueue, WriteScope},
+        queue::{NextWrite, Urgency, WriteQueue},
         write::reconcile,
     },
 };
@@ -101,26 +101,26 @@ pub struct StatusWriter {
 }
 
 /// The state that the writer shares with its clones and its writes.
-pub(super) struct StatusWriterInner {
+struct StatusWriterInner {
     /// Locked only for a look-up. It merges changes, so its length is limited by the number of agents.
     queue: Mutex<WriteQueue>,
-    pub(super) requests: ApiRequests,
-    pub(super) quota: Mutex<ObjectQuota>,
+    requests: ApiRequests,
+    quota: Mutex<ObjectQuota>,
     max_in_flight: usize,
-    pub(super) owner: HolderIdentity,
-    pub(super) own_namespace: String,
-    pub(super) metrics: StatusWriterMetrics,
-    pub(super) log_limiter: LogLimiter<(), ()>,
-    pub(super) component_names: ComponentNames,
+    owner: HolderIdentity,
+    own_namespace: String,
+    metrics: StatusWriterMetrics,
+    log_limiter: LogLimiter<(), ()>,
+    component_names: ComponentNames,
     wake: Notify,
 }
 
 /// The state that all writes share.
-pub(super) struct WriterContext<'a> {
-    pub(super) writer: &'a StatusWriterInner,
-    pub(super) client: Client,
-    pub(super) cache: AgentCache,
-    pub(super) views: Arc<dyn AgentViews>,
+struct WriterContext<'a> {
+    writer: &'a StatusWriterInner,
+    client: Client,
+    cache: AgentCache,
+    views: Arc<dyn AgentViews>,
 }
 
 impl StatusWriter {
@@ -191,10 +191,14 @@ impl StatusWriter {
         let mut housekeeping = interval(HOUSEKEEPING);
         housekeeping.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let next = loop {
-                match shared.next(writes.len()) {
-                    Ok((uid, scope)) => writes.push(reconcile(&context, uid, scope, acknowledged.begin_write(uid))),
-                    Err(due) => break due.unwrap_or_else(|| now().instant + HOUSEKEEPING),
+            // Start all writes that are due.
+            let wake_at = loop {
+                match shared.next_write(writes.len()) {
+                    NextWrite::Now(uid, scope) => {
+                        writes.push(reconcile(&context, uid, scope, acknowledged.begin_write(uid)));
+                    }
+                    NextWrite::At(due) => break due,
+                    NextWrite::AfterEvent => break now().instant + HOUSEKEEPING,
                 }
             };
             tokio::select! {
@@ -205,8 +209,11 @@ impl StatusWriter {
                     }
                 }
                 change = changes.recv() => {
-                    // An error means that events are missing, so any object may have changed.
-                    let uids = change.map_or_else(|_| acknowledged.uids(), |change| vec![change.uid]);
+                    let uids = match change {
+                        Ok(change) => vec![change.uid],
+                        // Events are missing, so any object may have changed.
+                        Err(_) => acknowledged.uids(),
+                    };
                     for uid in uids {
                         if acknowledged.handle_change(uid, &context.cache) {
                             self.mark_changed(uid, Urgency::Other);
@@ -214,7 +221,7 @@ impl StatusWriter {
                     }
                 }
                 () = shared.wake.notified() => {}
-                () = sleep_until(next.into()) => {}
+                () = sleep_until(wake_at.into()) => {}
                 _ = housekeeping.tick() => shared.run_housekeeping(&context.cache),
             }
         }
@@ -222,25 +229,32 @@ impl StatusWriter {
 }
 
 impl StatusWriterInner {
-    /// Returns the next agent to write, if the budget and the limit of concurrent writes permit one. Otherwise returns
-    /// when to call again, if that depends only on the time.
-    fn next(&self, in_flight: usize) -> Result<(InstanceUid, WriteScope), Option<Instant>> {
+    /// Returns the next write that the queue, the budget and the limit of concurrent writes permit. A write that may
+    /// start now is already taken from the budget.
+    fn next_write(&self, in_flight: usize) -> NextWrite {
         let mut queue = self.queue.lock();
         let max_in_flight = if self.requests.is_probing() { 1 } else { self.max_in_flight };
         if in_flight >= max_in_flight || queue.waiting() == 0 {
-            return Err(None);
+            return NextWrite::AfterEvent;
         }
-        self.requests.try_acquire().map_err(Some)?;
-        queue.pop(now().instant).inspect_err(|_| self.requests.refund())
+        if let Err(available_at) = self.requests.try_acquire() {
+            return NextWrite::At(available_at);
+        }
+        let next = queue.pop(now().instant);
+        match next {
+            NextWrite::Now(..) => {}
+            NextWrite::At(_) | NextWrite::AfterEvent => self.requests.refund(),
+        }
+        next
     }
 
     fn run_housekeeping(&self, cache: &AgentCache) {
         let now = now().instant;
-        let (retries, rejected) = {
-            let mut quota = self.quota.lock();
-            quota.created(|uid| !cache.get(uid).is_empty());
-            (quota.retries(now), quota.rejected.len())
-        };
+        let mut quota = self.quota.lock();
+        quota.created(|uid| !cache.get(uid).is_empty());
+        let retries = quota.retries(now);
+        let rejected = quota.rejected.len();
+        drop(quota);
         let mut queue = self.queue.lock();
         queue.remove_inactive(now);
         for uid in retries {

@@ -55,16 +55,25 @@ impl ObjectQuota {
     /// its share of what is left.
     pub(super) fn reserve(&mut self, uid: InstanceUid, usage: ObjectUsage) -> bool {
         self.release(uid);
-        let free = self.limits.agents.saturating_sub(usage.agents + self.creating.len());
-        let creating = self.creating.values().filter(|is_unmatched| **is_unmatched).count();
-        let is_below_limit = usage.unmatched.is_none_or(|unmatched| unmatched + creating < self.limits.unmatched);
-        let is_reserved = is_below_limit && usage.share.may_grow(free);
-        if is_reserved {
-            self.creating.insert(uid, usage.unmatched.is_some());
-        } else {
+        if !self.has_room(usage) {
             self.rejected.insert(uid);
+            return false;
         }
-        is_reserved
+        let is_unmatched = usage.unmatched.is_some();
+        self.creating.insert(uid, is_unmatched);
+        true
+    }
+
+    /// Returns whether the limits permit one more object. Objects that are being created count, too.
+    fn has_room(&self, usage: ObjectUsage) -> bool {
+        if let Some(unmatched) = usage.unmatched {
+            let creating = self.creating.values().filter(|is_unmatched| **is_unmatched).count();
+            if unmatched + creating >= self.limits.unmatched {
+                return false;
+            }
+        }
+        let free = self.limits.agents.saturating_sub(usage.agents + self.creating.len());
+        usage.share.may_grow(free)
     }
 
     /// Removes an agent that no longer needs an object, or whose object was not created.

@@ -66,6 +66,17 @@ pub enum StatusWriteResult {
     Postponed,
 }
 
+/// When the next write can start.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum NextWrite {
+    /// This agent is written now.
+    Now(InstanceUid, WriteScope),
+    /// No write can start before this time.
+    At(Instant),
+    /// No write can start until an agent changes or another write ends.
+    AfterEvent,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct QueuePosition {
     /// The time of the change plus the delay of its urgency. Among the writes that are due, the lowest rank comes
@@ -106,27 +117,45 @@ impl WriteQueue {
         self.enqueue(uid, QueuePosition { rank: now + urgency.priority_delay(), due });
     }
 
-    /// Returns the next agent to write, and what to write. Call [`Self::finish`] afterwards. If no write is due,
-    /// returns when the next one is.
-    pub(super) fn pop(&mut self, now: Instant) -> Result<(InstanceUid, WriteScope), Option<Instant>> {
-        while let Some(&(_, uid)) = self.scheduled.first().filter(|(due, _)| *due <= now) {
-            self.scheduled.pop_first();
-            self.ready.extend(self.agents.get(&uid).and_then(|entry| Some((entry.waiting?.rank, uid))));
-        }
-        let (_, uid) = self.ready.pop_first().ok_or_else(|| self.scheduled.first().map(|(due, _)| *due))?;
+    /// Takes the next agent to write, if one is due. Call [`Self::finish`] after its write.
+    pub(super) fn pop(&mut self, now: Instant) -> NextWrite {
+        self.move_due_to_ready(now);
+        let Some((_, uid)) = self.ready.pop_first() else {
+            return match self.scheduled.first() {
+                Some((due, _)) => NextWrite::At(*due),
+                None => NextWrite::AfterEvent,
+            };
+        };
         let entry = self.agents.entry(uid).or_default();
-        self.in_flight.extend(entry.waiting.take().map(|position| (uid, position)));
+        if let Some(position) = entry.waiting.take() {
+            self.in_flight.insert(uid, position);
+        }
         self.waiting -= 1;
-        let is_early = entry.backoff.not_before(WriteScope::Everything, now) > now;
-        Ok((uid, if is_early { WriteScope::SkipMinorChange } else { WriteScope::Everything }))
+        let may_write_everything = entry.backoff.not_before(WriteScope::Everything, now) <= now;
+        let scope = if may_write_everything { WriteScope::Everything } else { WriteScope::SkipMinorChange };
+        NextWrite::Now(uid, scope)
+    }
+
+    fn move_due_to_ready(&mut self, now: Instant) {
+        while let Some(&(due, uid)) = self.scheduled.first()
+            && due <= now
+        {
+            self.scheduled.pop_first();
+            if let Some(position) = self.agents.get(&uid).and_then(|entry| entry.waiting) {
+                self.ready.insert((position.rank, uid));
+            }
+        }
     }
 
     /// Records the result of an agent's write.
     pub(super) fn finish(&mut self, uid: InstanceUid, result: StatusWriteResult, now: Instant) {
         let Some(entry) = self.agents.get_mut(&uid) else { return };
         let Some(position) = self.in_flight.remove(&uid) else { return };
+        // The agent may have changed again during the write.
         let newer = entry.waiting.take();
-        self.waiting -= usize::from(newer.is_some());
+        if newer.is_some() {
+            self.waiting -= 1;
+        }
         if result == StatusWriteResult::Written && !self.is_shutting_down {
             entry.backoff.written(now);
         }
@@ -158,9 +187,16 @@ impl WriteQueue {
     /// Makes every pending write due at once. Call it when the process shuts down.
     pub(super) fn begin_shutdown(&mut self, now: Instant) {
         self.is_shutting_down = true;
-        self.agents.values_mut().for_each(|entry| entry.backoff = Backoff::default());
-        let waiting: Vec<_> = self.agents.iter().filter_map(|(uid, entry)| Some((*uid, entry.waiting?))).collect();
-        waiting.into_iter().for_each(|(uid, position)| self.enqueue(uid, QueuePosition { due: now, ..position }));
+        let mut waiting = Vec::new();
+        for (uid, entry) in &mut self.agents {
+            entry.backoff = Backoff::default();
+            if let Some(position) = entry.waiting {
+                waiting.push((*uid, position));
+            }
+        }
+        for (uid, position) in waiting {
+            self.enqueue(uid, QueuePosition { due: now, ..position });
+        }
     }
 
     /// Removes the state of agents that had no write or failure recently.
@@ -198,7 +234,8 @@ impl WriteQueue {
 
 /// Merges two entries: the more urgent rank and the earlier time.
 fn merge(one: QueuePosition, other: Option<QueuePosition>) -> QueuePosition {
-    other.map_or(one, |other| QueuePosition { rank: one.rank.min(other.rank), due: one.due.min(other.due) })
+    let Some(other) = other else { return one };
+    QueuePosition { rank: one.rank.min(other.rank), due: one.due.min(other.due) }
 }
 
 #[cfg(test)]
@@ -220,12 +257,12 @@ mod tests {
         let mut writes = Vec::new();
         loop {
             match queue.pop(now) {
-                Ok((uid, _)) => {
+                NextWrite::Now(uid, _) => {
                     queue.finish(uid, StatusWriteResult::Written, now);
                     writes.push((uid, now));
                 }
-                Err(Some(due)) => now = now.max(due),
-                Err(None) => return writes,
+                NextWrite::At(due) => now = now.max(due),
+                NextWrite::AfterEvent => return writes,
             }
         }
     }
@@ -237,7 +274,7 @@ mod tests {
         for milliseconds in [0, 100, 499] {
             queue.touch(agent(1), Urgency::Other, start + Duration::from_millis(milliseconds));
         }
-        assert_eq!(queue.pop(start + Duration::from_millis(499)), Err(Some(start + COALESCING)));
+        assert_eq!(queue.pop(start + Duration::from_millis(499)), NextWrite::At(start + COALESCING));
         assert_eq!(drain(&mut queue, start), [(agent(1), start + COALESCING)]);
     }
 
@@ -260,10 +297,10 @@ mod tests {
         let start = Instant::now();
         let mut queue = WriteQueue::default();
         queue.touch(agent(1), Urgency::NewAgent, start);
-        queue.pop(start + seconds(1)).expect("a write");
+        assert_eq!(queue.pop(start + seconds(1)), NextWrite::Now(agent(1), WriteScope::Everything));
         queue.finish(agent(1), StatusWriteResult::Failed, start + seconds(1));
         queue.touch(agent(2), Urgency::Connection, start + seconds(2));
-        assert_eq!(queue.pop(start + seconds(3)), Ok((agent(2), WriteScope::Everything)));
+        assert_eq!(queue.pop(start + seconds(3)), NextWrite::Now(agent(2), WriteScope::Everything));
     }
 
     #[test]
@@ -273,11 +310,11 @@ mod tests {
         queue.touch(agent(1), Urgency::NewAgent, start);
         queue.touch(agent(2), Urgency::Other, start);
         queue.touch(agent(2), Urgency::Failure, start + Duration::from_millis(100));
-        assert_eq!(queue.pop(start + seconds(1)), Ok((agent(2), WriteScope::Everything)));
+        assert_eq!(queue.pop(start + seconds(1)), NextWrite::Now(agent(2), WriteScope::Everything));
         queue.touch(agent(3), Urgency::Other, start);
-        assert_eq!(queue.pop(start + seconds(1)), Ok((agent(1), WriteScope::Everything)));
+        assert_eq!(queue.pop(start + seconds(1)), NextWrite::Now(agent(1), WriteScope::Everything));
         queue.touch(agent(3), Urgency::Failure, start + seconds(1));
-        assert_eq!(queue.pop(start + seconds(1)), Ok((agent(3), WriteScope::Everything)));
+        assert_eq!(queue.pop(start + seconds(1)), NextWrite::Now(agent(3), WriteScope::Everything));
     }
 
     #[test]
@@ -288,7 +325,7 @@ mod tests {
         for second in 1..=1_300 {
             let now = start + seconds(second);
             queue.touch(agent(1 + u8::try_from(second % 200).expect("small")), Urgency::Failure, now);
-            if let Ok((uid, _)) = queue.pop(now) {
+            if let NextWrite::Now(uid, _) = queue.pop(now) {
                 queue.finish(uid, StatusWriteResult::Unchanged, now);
                 if uid == agent(0) {
                     return;
@@ -306,11 +343,11 @@ mod tests {
         drain(&mut queue, start + COALESCING);
         queue.touch(agent(1), Urgency::Other, start + seconds(10));
         let early = start + seconds(11);
-        assert_eq!(queue.pop(early), Ok((agent(1), WriteScope::SkipMinorChange)));
+        assert_eq!(queue.pop(early), NextWrite::Now(agent(1), WriteScope::SkipMinorChange));
         queue.finish(agent(1), StatusWriteResult::MinorChangeDeferred, early);
         let due = start + COALESCING + seconds(30);
-        assert_eq!((queue.pop(early), queue.scheduled.len()), (Err(Some(due)), 1));
-        assert_eq!(queue.pop(due), Ok((agent(1), WriteScope::Everything)));
+        assert_eq!((queue.pop(early), queue.scheduled.len()), (NextWrite::At(due), 1));
+        assert_eq!(queue.pop(due), NextWrite::Now(agent(1), WriteScope::Everything));
     }
 
     #[test]
@@ -324,9 +361,9 @@ mod tests {
         ] {
             let mut queue = WriteQueue::default();
             queue.touch(agent(1), Urgency::Other, start);
-            assert_eq!(queue.pop(start + seconds(9)), Ok((agent(1), WriteScope::Everything)));
+            assert_eq!(queue.pop(start + seconds(9)), NextWrite::Now(agent(1), WriteScope::Everything));
             queue.touch(agent(1), Urgency::Other, start + seconds(10));
-            assert_eq!(queue.pop(start + seconds(10)), Err(None), "never two in flight");
+            assert_eq!(queue.pop(start + seconds(10)), NextWrite::AfterEvent, "never two in flight");
             queue.finish(agent(1), result, start + seconds(11));
             assert_eq!(
                 drain(&mut queue, start + seconds(11)),
@@ -412,7 +449,7 @@ mod tests {
                         queue.touch(agent(number), urgency, now);
                         changed.insert(agent(number));
                     }
-                    Step::Pop => if let Ok((uid, _)) = queue.pop(now) {
+                    Step::Pop => if let NextWrite::Now(uid, _) = queue.pop(now) {
                         prop_assert!(in_flight.insert(uid), "two in flight for one agent");
                         prop_assert!(changed.remove(&uid), "a write without a change");
                     },

@@ -6,6 +6,7 @@
 use std::{
     mem,
     ops::ControlFlow::{self, Break, Continue},
+    sync::Arc,
 };
 
 use kube::{
@@ -17,8 +18,9 @@ use opamp_operator_api::{
     FIELD_MANAGER,
     agent::{Access, Agent},
 };
-use opamp_operator_core::merge_patch::difference;
+use opamp_operator_core::{agent_summary::AgentSummary, merge_patch::difference};
 use opamp_server::now;
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tracing::{debug, warn};
 
@@ -51,8 +53,14 @@ pub(super) async fn reconcile(
     scope: WriteScope,
     mut object: Box<AcknowledgedAgent>,
 ) -> (InstanceUid, Box<AcknowledgedAgent>, StatusWriteResult) {
-    let result = StatusWriteResult::Unchanged;
-    let mut write = AgentWrite { context, uid, scope, object: &mut object, has_prepaid_token: true, result };
+    let mut write = AgentWrite {
+        context,
+        uid,
+        scope,
+        object: &mut object,
+        has_prepaid_token: true,
+        result: StatusWriteResult::Unchanged,
+    };
     let result = write.steps().await;
     // A read that the server was too busy for costs the token. Otherwise, it would be repeated at once.
     if write.has_prepaid_token && result != StatusWriteResult::Postponed {
@@ -101,34 +109,52 @@ impl AgentWrite<'_> {
     }
 
     /// Adopts the object of an agent that is new to this process, or creates one. An existing object may know more than
-    /// the agent has reported so far. An interrupted move leaves two objects; the one with the latest claim knows the
-    /// most.
+    /// the agent has reported so far.
     async fn adopt_or_create(&mut self, view: &AgentView) -> Result<ControlFlow<()>> {
-        let missing_in = (self.object.state == AcknowledgedState::Deleted).then_some(&*self.object.namespace);
-        let objects = self.context.cache.get(&self.uid);
-        let existing = objects
-            .iter()
-            .filter(|object| Some(&*object.namespace) != missing_in)
-            // Any user can create an object of this name in their own namespace. Until a session has claimed it, it
-            // says nothing about the agent.
-            .filter(|object| object.is_claimed() || *object.namespace == *view.namespace)
-            .max_by_key(|object| (object.claim_epoch(), *object.namespace == *view.namespace));
-        if let Some(object) = existing {
-            *self.object = AcknowledgedAgent::unread(&object.namespace, self.object.highest_epoch());
-        } else if missing_in.is_some() && !view.is_connected() || !self.reserve_object(view) {
+        if let Some(existing) = self.object_to_adopt(view) {
+            *self.object = AcknowledgedAgent::unread(&existing.namespace, self.object.highest_claim_epoch());
+            return Ok(Continue(()));
+        }
+        // The deleted object of a disconnected agent stays deleted.
+        if self.object.state == AcknowledgedState::Deleted && !view.is_connected() {
             return Ok(self.finish(view));
-        } else {
-            match self.create(view).await.inspect_err(|_| self.context.writer.quota.lock().release(self.uid)) {
+        }
+        if !self.reserve_object(view) {
+            return Ok(self.finish(view));
+        }
+        match self.create(view).await {
+            Ok(created) => {
+                *self.object = created;
+                Ok(Continue(()))
+            }
+            Err(error) => {
+                self.context.writer.quota.lock().release(self.uid);
                 // A quota or policy may reject the object forever, and the session stays until the write ends.
-                Err(RequestError::Refused(_)) if !view.is_connected() => return Ok(self.finish(view)),
-                created => *self.object = created?,
+                if matches!(error, RequestError::Refused(_)) && !view.is_connected() {
+                    return Ok(self.finish(view));
+                }
+                Err(error)
             }
         }
-        Ok(Continue(()))
+    }
+
+    /// Returns the existing object that knows the most. An interrupted move leaves two objects; then it is the one with
+    /// the latest claim.
+    fn object_to_adopt(&self, view: &AgentView) -> Option<Arc<AgentSummary>> {
+        let is_in_place = |object: &AgentSummary| *object.namespace == *view.namespace;
+        let mut objects = self.context.cache.get(&self.uid);
+        // The cache may still show the deleted object.
+        if self.object.state == AcknowledgedState::Deleted {
+            objects.retain(|object| *object.namespace != *self.object.namespace);
+        }
+        // Any user can create an object of this name in their own namespace. Until a session has claimed it, it says
+        // nothing about the agent.
+        objects.retain(|object| object.is_claimed() || is_in_place(object));
+        objects.into_iter().max_by_key(|object| (object.claim_epoch(), is_in_place(object)))
     }
 
     fn reserve_object(&self, view: &AgentView) -> bool {
-        let (cache, writer) = (&self.context.cache, &self.context.writer);
+        let WriterContext { cache, writer, .. } = self.context;
         let client = view.connection.identity.client_key(view.connection.remote_address.ip());
         let share = ShareUsage {
             client: cache.counts_of_client(&client).agents,
@@ -146,7 +172,7 @@ impl AgentWrite<'_> {
         agent.metadata.labels = Some(labels.collect());
         agent.data = json!({"spec": {}});
         let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
-        let mut created = AcknowledgedAgent::unread(namespace, self.object.highest_epoch());
+        let mut created = AcknowledgedAgent::unread(namespace, self.object.highest_claim_epoch());
         match self.send_write("Create", self.api(namespace).create(&parameters, &agent)).await {
             Err(RequestError::AlreadyExists) => {}
             Err(RequestError::NotFound) => {
@@ -159,7 +185,8 @@ impl AgentWrite<'_> {
 
     /// Reads the object, because it may differ from the acknowledged state.
     async fn read(&mut self) -> Result<()> {
-        let (context, uid) = (self.context, &self.uid);
+        let context = self.context;
+        let uid = &self.uid;
         let stored = self.send("Get", self.api(&self.object.namespace).get(&uid.to_string())).await?;
         let Some(status) = self.object.update_after_read(stored, &context.writer.owner) else { return Ok(()) };
         if let Some(claim_number) = self.object.lost_claim() {
@@ -176,16 +203,18 @@ impl AgentWrite<'_> {
     /// the old one.
     async fn relocate(&mut self, view: &AgentView) -> Result<()> {
         let new = self.create(view).await?;
+        let mut replaced = mem::replace(self.object, new);
         // The leader deletes the objects of other unfinished moves.
-        self.object.replaced = None;
-        self.object.replaced = Some(Box::new(mem::replace(self.object, new)));
+        replaced.replaced = None;
+        self.object.replaced = Some(Box::new(replaced));
         Ok(())
     }
 
     /// Writes the status and the labels that have changed, unless the change may wait. Each patch succeeds only if the
     /// object still has the acknowledged `resourceVersion`.
     async fn write(&mut self, view: &AgentView) -> Result<ControlFlow<()>> {
-        let (api, name) = (self.api(&view.namespace), self.uid.to_string());
+        let api = self.api(&view.namespace);
+        let name = self.uid.to_string();
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
         self.context.writer.component_names.add(view);
         let wanted = self.wanted_status(view);
@@ -217,8 +246,12 @@ impl AgentWrite<'_> {
     /// Returns the status to write. The commands come from the acknowledged spec, so the write fails if a user has
     /// withdrawn a request since.
     fn wanted_status(&self, view: &AgentView) -> Value {
-        let (epoch, generation) = (self.object.epoch_for(view.claim_number), self.object.generation);
-        let context = RenderContext { owner: &self.context.writer.owner, epoch, generation, now: now().wall };
+        let context = RenderContext {
+            owner: &self.context.writer.owner,
+            claim_epoch: self.object.claim_epoch_for(view.claim_number),
+            generation: self.object.generation,
+            now: now().wall,
+        };
         let previous = self.object.previous();
         let mut status = render(view, &previous, context);
         let Some(spec) = &self.object.spec else { return json!(status) };
@@ -237,14 +270,14 @@ impl AgentWrite<'_> {
         let Some(replaced) = self.object.replaced.take() else { return Ok(()) };
         let api = self.api(&replaced.namespace);
         let DynamicObject { metadata, data, .. } = self.send("Get", api.get(name)).await?;
-        let access = &data["spec"]["access"];
-        if access.is_null() || *access == json!(Access::Approved) {
-            let preconditions = Preconditions {
-                uid: Some(replaced.object_uid.to_string()),
-                resource_version: metadata.resource_version,
-            };
-            self.send_write("Delete", api.delete(name, &DeleteParams::default().preconditions(preconditions))).await?;
+        let access = Option::<Access>::deserialize(&data["spec"]["access"]);
+        // A value that this version does not know may be a denial.
+        if !matches!(access, Ok(None | Some(Access::Approved))) {
+            return Ok(());
         }
+        let preconditions =
+            Preconditions { uid: Some(replaced.object_uid.to_string()), resource_version: metadata.resource_version };
+        self.send_write("Delete", api.delete(name, &DeleteParams::default().preconditions(preconditions))).await?;
         Ok(())
     }
 
@@ -267,10 +300,14 @@ impl AgentWrite<'_> {
     }
 
     async fn send_write<T>(&mut self, kind: &'static str, request: impl Future<Output = kube::Result<T>>) -> Result<T> {
-        if !mem::take(&mut self.has_prepaid_token) {
+        if self.has_prepaid_token {
+            self.has_prepaid_token = false;
+        } else {
             self.context.writer.requests.acquire().await;
         }
-        self.send(kind, request).await.inspect(|_| self.result = StatusWriteResult::Written)
+        let response = self.send(kind, request).await?;
+        self.result = StatusWriteResult::Written;
+        Ok(response)
     }
 
     async fn send<T>(&self, kind: &'static str, request: impl Future<Output = kube::Result<T>>) -> Result<T> {

@@ -45,8 +45,11 @@ fn connection_settings(
             ConnectionSettingsView::Nothing | ConnectionSettingsView::Offered(_) => String::new(),
         },
     };
+    // The agent may have reported to an earlier process.
     if report.is_none() && record.capabilities.has(Capability::ReportsConnectionSettingsStatus) {
-        (status.last_reported, status.status, status.error) = (previous.last_reported, previous.status, previous.error);
+        status.last_reported = previous.last_reported;
+        status.status = previous.status;
+        status.error = previous.error;
     }
     (status != AgentConnectionSettings::default()).then_some(status)
 }
@@ -72,13 +75,29 @@ pub fn certificate(view: &AgentView, previous: &AgentStatus, now: Timestamp) -> 
     let previous = previous.certificate.as_ref();
     let issued = if let IssuedCertificateView::Valid(issued) = &view.issued_certificate { Some(issued) } else { None };
     let exclusive = previous.filter(|previous| previous.in_use_since.is_some() && now < previous.not_after.0);
-    let Some(mut used) = view.certificate.as_ref().or(exclusive).cloned() else { return issued.or(previous).cloned() };
+    let Some(in_use) = view.certificate.as_ref().or(exclusive) else { return issued.or(previous).cloned() };
     // The connection shows neither the Secret nor a use before this session.
-    for known in [previous, issued].into_iter().flatten().filter(|known| known.serial == used.serial) {
-        used.secret_ref = known.secret_ref.clone().or(used.secret_ref);
-        used.in_use_since = known.in_use_since.clone().or(used.in_use_since);
+    let mut in_use = in_use.clone();
+    if let Some(previous) = previous {
+        complete_certificate(&mut in_use, previous);
     }
-    Some(used)
+    if let Some(issued) = issued {
+        complete_certificate(&mut in_use, issued);
+    }
+    Some(in_use)
+}
+
+/// Copies what another source knows about the same certificate.
+fn complete_certificate(certificate: &mut CertificateStatus, known: &CertificateStatus) {
+    if known.serial != certificate.serial {
+        return;
+    }
+    if let Some(secret) = &known.secret_ref {
+        certificate.secret_ref = Some(secret.clone());
+    }
+    if let Some(since) = &known.in_use_since {
+        certificate.in_use_since = Some(since.clone());
+    }
 }
 
 #[cfg(test)]

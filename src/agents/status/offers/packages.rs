@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use opamp::{
     messages::{AgentCapabilities as Capability, PackageStatusEnum},
     offers::{
-        OfferKind,
+        OfferKind, OfferReport,
         packages::{PackageReport, PackageSet},
     },
     reports::AgentRecord,
@@ -13,7 +13,7 @@ use opamp::{
 use opamp_operator_api::{agent_package::ReportedPackage, reasons::AgentReason};
 
 use super::rules::StatusRules;
-use crate::agents::status::encoding::SHORT_ERROR_LIMIT;
+use crate::agents::status::encoding::{SHORT_ERROR_LIMIT, cause};
 
 pub(super) const RULES: StatusRules = StatusRules {
     render: |_, record, status| match &record.details.packages {
@@ -33,37 +33,68 @@ pub(super) const RULES: StatusRules = StatusRules {
 /// and still reports a failed upgrade after the offer has returned to the version that it has.
 #[must_use]
 pub fn packages_installed(set: &PackageSet, record: &AgentRecord, attempt: Option<Timestamp>) -> (AgentReason, String) {
-    let (status, hash) = (&record.offers[OfferKind::Packages], set.offer.hash.as_bytes());
-    let answer = status.report.as_deref().filter(|report| report.hash == hash);
-    let missing = set.hashes.iter().filter_map(|(name, hash)| {
-        let report = record.details.packages.iter().flat_map(|all| &all.0).find(|report| report.name == *name);
-        let current = report.filter(|report| report.offered_hash == Some(*hash));
-        let is_installed = report.is_some_and(|report| report.installed_hash == Some(*hash))
-            && current.is_none_or(|report| answer.is_none() || report.state != PackageStatusEnum::Installing);
-        (!is_installed).then(|| progress(name, current.filter(|_| answer.is_some())))
-    });
-    // Work in progress comes first, because the agent may still retry a package that failed with an earlier URL.
-    let rank = |reason| (reason == AgentReason::InstallPending, reason == AgentReason::InstallFailed);
-    let has_surplus = record.details.packages.as_ref().is_some_and(|reports| {
-        reports
-            .0
-            .iter()
-            .any(|it| it.offered_hash.and(it.installed_hash).is_some() && !set.hashes.contains_key(&it.name))
-    });
-    let removal = (has_surplus && answer.is_none_or(|report| !report.error.is_empty()))
-        .then(|| (AgentReason::InstallPending, "the agent has not deleted a removed package yet".to_owned()));
-    let Some(first) = missing.min_by_key(|(reason, _)| rank(*reason)).or(removal) else {
+    let offer = &record.offers[OfferKind::Packages];
+    let hash = set.offer.hash.as_bytes();
+    let answer = offer.report.as_deref().filter(|report| report.hash == hash);
+    let is_answered_without_error = answer.is_some_and(|answer| answer.error.is_empty());
+    let reports = record.details.packages.as_ref().map_or(&[][..], |reports| &reports.0);
+
+    let (reason, message) = if let Some(missing) = first_missing(set, reports, answer) {
+        missing
+    } else if has_removed_package(set, reports) && !is_answered_without_error {
+        (AgentReason::InstallPending, "the agent has not deleted a removed package yet".to_owned())
+    } else {
         return (AgentReason::Installed, String::new());
     };
-    match status.failed.as_ref().filter(|failed| failed.hash == hash && Some(failed.at) >= attempt) {
-        Some(failed) if answer.is_none_or(|report| !report.error.is_empty()) => {
-            (AgentReason::InstallFailed, format!("the packages failed: {}", cause(&failed.error)))
-        }
-        None if first.0 == AgentReason::InstallFailed => {
-            (AgentReason::InstallPending, format!("the operator offers the packages again; {}", first.1))
-        }
-        Some(_) | None => first,
+
+    let failure = offer.failed.as_deref().filter(|failed| failed.hash == hash);
+    let failure_in_attempt = failure.filter(|failed| attempt.is_none_or(|start| failed.at >= start));
+    if let Some(failed) = failure_in_attempt
+        && !is_answered_without_error
+    {
+        return (AgentReason::InstallFailed, format!("the packages failed: {}", cause(&failed.error)));
     }
+    if failure_in_attempt.is_none() && reason == AgentReason::InstallFailed {
+        return (AgentReason::InstallPending, format!("the operator offers the packages again; {message}"));
+    }
+    (reason, message)
+}
+
+/// Returns the state of the most important package that the agent does not have yet. `answer` is the agent's report
+/// about exactly this set.
+fn first_missing(
+    set: &PackageSet,
+    reports: &[PackageReport],
+    answer: Option<&OfferReport>,
+) -> Option<(AgentReason, String)> {
+    let mut missing = Vec::new();
+    for (name, hash) in &set.hashes {
+        let report = reports.iter().find(|report| report.name == *name);
+        let has_version = report.is_some_and(|report| report.installed_hash == Some(*hash));
+        // The state in a report counts only if it is about this version in this set.
+        let current = match answer {
+            Some(_) => report.filter(|report| report.offered_hash == Some(*hash)),
+            None => None,
+        };
+        let is_installing = current.is_some_and(|report| report.state == PackageStatusEnum::Installing);
+        if !has_version || is_installing {
+            missing.push(progress(name, current));
+        }
+    }
+    // Work in progress comes first, because the agent may still retry a package that failed with an earlier URL.
+    missing.into_iter().min_by_key(|(reason, _)| match reason {
+        AgentReason::InstallPending => 2,
+        AgentReason::InstallFailed => 1,
+        _in_progress => 0,
+    })
+}
+
+/// Returns whether the agent has a package from this operator that is no longer in the set.
+fn has_removed_package(set: &PackageSet, reports: &[PackageReport]) -> bool {
+    reports.iter().any(|report| {
+        let is_from_operator = report.offered_hash.is_some() && report.installed_hash.is_some();
+        is_from_operator && !set.hashes.contains_key(&report.name)
+    })
 }
 
 /// Returns the state of a package that the agent does not have yet.
@@ -77,10 +108,6 @@ fn progress(name: &str, report: Option<&PackageReport>) -> (AgentReason, String)
         None => String::new(),
     };
     (reason(report.state), format!("package {name:?} {}{details}", report.offered_version))
-}
-
-fn cause(error: &str) -> &str {
-    if error.is_empty() { "the agent reported no cause" } else { error }
 }
 
 fn reason(state: PackageStatusEnum) -> AgentReason {

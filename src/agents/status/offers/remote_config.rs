@@ -46,7 +46,7 @@ fn remote_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus)
 fn read_report(status: &AgentStatus) -> Option<OfferReport> {
     let reported = status.remote_config.as_ref()?;
     Some(OfferReport {
-        hash: hex::decode(reported.last_reported.as_deref().unwrap_or_default()).ok()?.into(),
+        hash: hex::decode(reported.last_reported.as_deref().unwrap_or_default()).ok()?,
         state: reported.status.as_deref().and_then(parse_state).unwrap_or(OfferState::Unset),
         error: complete_error(&reported.error, status),
         since: reported.since.as_ref()?.0,

@@ -34,13 +34,19 @@ pub(super) fn failed_offer(
             at: Time(*at),
         });
     }
-    let applied = report.filter(|report| report.state == OfferState::Applied);
-    previous.filter(|failed| applied.is_none_or(|report| hex::encode(&report.hash) != failed.hash))
+    let previous = previous?;
+    if let Some(report) = report
+        && report.state == OfferState::Applied
+        && hex::encode(&report.hash) == previous.hash
+    {
+        return None;
+    }
+    Some(previous)
 }
 
 pub(super) fn read_failed_offer(failed: Option<&FailedConfigStatus>, status: &AgentStatus) -> Option<Box<FailedOffer>> {
     let FailedConfigStatus { hash, error, at } = failed?;
-    Some(FailedOffer { hash: hex::decode(hash).ok()?.into(), error: complete_error(error, status), at: at.0 }.into())
+    Some(FailedOffer { hash: hex::decode(hash).ok()?, error: complete_error(error, status), at: at.0 }.into())
 }
 
 /// Returns the complete text of an error that the status contains in short form, if a condition message has it.

@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use opamp::{
     messages::AgentCapabilities as Capability,
     offers::OfferKind,
-    reports::{AgentRecord, AttributeMap, Attributes, Health},
+    reports::{AgentRecord, AttributeMap, Attributes, Health, UnhealthyComponent, collectors::CollectorHealth},
     text::shorten,
 };
 use opamp_operator_api::{
@@ -20,6 +20,7 @@ use opamp_operator_api::{
         EffectiveConfigStatus, HealthStatus, Reoffer, SecretName, UnhealthyComponentStatus,
     },
     condition::{ConditionStatus, ConditionType, merge},
+    pod::PodReference,
     rollout::AssignedRevision,
 };
 use opamp_operator_core::rollout::offered_revision::AgentNews;
@@ -47,8 +48,8 @@ const CUSTOM_CAPABILITIES_LIMIT: usize = 16;
 pub struct RenderContext<'a> {
     /// The replica that claims the status.
     pub owner: &'a HolderIdentity,
-    /// The epoch of the claim.
-    pub epoch: i64,
+    /// The claim epoch, for `status.connection.epoch`.
+    pub claim_epoch: i64,
     /// The `metadata.generation` of the object.
     pub generation: i64,
     /// The current time.
@@ -59,9 +60,9 @@ pub struct RenderContext<'a> {
 /// keeps its previous value. So a restarted operator does not clear values that the agent will soon report again.
 #[must_use]
 pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'_>) -> AgentStatus {
-    let reports = |capability| view.record.capabilities.has(capability);
     let mut record = view.record.clone();
-    if record.offers[OfferKind::RemoteConfig].report.is_none() && reports(Capability::ReportsRemoteConfig) {
+    let has_reported = record.offers[OfferKind::RemoteConfig].report.is_some();
+    if !has_reported && record.capabilities.has(Capability::ReportsRemoteConfig) {
         // `ConfigApplied` compares this report with the current offer.
         let known = (status_rules(OfferKind::RemoteConfig).read_back)(previous);
         record.offers[OfferKind::RemoteConfig].report = known.and_then(|known| known.report);
@@ -74,15 +75,12 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
         revision: revision(view, previous, context.now),
         attributes: record.description.as_ref().map(attributes).or_else(|| previous.attributes.clone()),
         capabilities: record.capabilities.names(),
-        health: (record.health.as_ref().map(|reported| health(reported, &record)))
-            .or_else(|| previous.health.clone().filter(|_| reports(Capability::ReportsHealth))),
+        health: health(&record, previous),
         effective_config: effective_config(view, &record, previous),
         certificate: certificate(view, previous, context.now),
         available_components: available_components(&record, previous),
         custom_capabilities: custom_capabilities(view, previous),
-        // The view comes from the cache, which may be older than the status.
-        reoffer: (view.reoffer_granted.max(previous.reoffer.as_ref().map(|last| last.requested_at.0)))
-            .map(|requested_at| Reoffer { requested_at: Time(requested_at) }),
+        reoffer: reoffer(view, previous),
         conditions: conditions(view, &record, previous, context),
         ..previous.clone()
     };
@@ -94,19 +92,36 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
 
 fn connection(view: &AgentView, previous: &AgentStatus, context: RenderContext<'_>) -> ConnectionStatus {
     let connection = &view.connection;
-    // A certificate names no pod, so the agent keeps the pod that has received the certificate.
-    let enrolled = previous.connection.as_ref().filter(|_| view.certificate.is_some());
+
     ConnectionStatus {
         transport: connection.transport,
         replica: context.owner.replica.clone(),
         incarnation: context.owner.incarnation.clone(),
-        epoch: context.epoch,
+        epoch: context.claim_epoch,
         since: Time(connection.since),
         method: connection.identity.method().into(),
         identity: connection.identity.to_string(),
-        pod: connection.pod.clone().or_else(|| enrolled?.pod.clone()),
+        pod: pod(view, previous),
         remote_address: connection.remote_address.to_string(),
     }
+}
+
+fn pod(view: &AgentView, previous: &AgentStatus) -> Option<PodReference> {
+    if let Some(pod) = &view.connection.pod {
+        return Some(pod.clone());
+    }
+    // A certificate names no pod, so the agent keeps the pod that has received the certificate.
+    if view.certificate.is_some() {
+        return previous.connection.as_ref()?.pod.clone();
+    }
+    None
+}
+
+/// Returns the last granted request. The view comes from the cache, which may be older than the status.
+fn reoffer(view: &AgentView, previous: &AgentStatus) -> Option<Reoffer> {
+    let shown = previous.reoffer.as_ref().map(|last| last.requested_at.0);
+    let latest = view.reoffer_granted.max(shown)?;
+    Some(Reoffer { requested_at: Time(latest) })
 }
 
 /// Returns the revision that the fleet offers. If there is no offer, the status keeps the previous one.
@@ -121,36 +136,46 @@ fn revision(view: &AgentView, previous: &AgentStatus, now: Timestamp) -> Option<
     Some(offered.to_status(previous, agent, now))
 }
 
+/// Returns the attributes in the form of the status.
 pub fn attributes(Attributes { identifying, non_identifying }: &Attributes) -> AttributesStatus {
     AttributesStatus { identifying: identifying.to_map(), non_identifying: non_identifying.to_map() }
 }
 
-fn health(health: &Health, record: &AgentRecord) -> HealthStatus {
-    let left_out =
-        health.unhealthy_components.len().saturating_sub(COMPONENTS_LIMIT) + health.unhealthy_left_out as usize;
-    let collectors = record.collectors.iter().flat_map(|collectors| &collectors.health).cloned();
+fn health(record: &AgentRecord, previous: &AgentStatus) -> Option<HealthStatus> {
+    match &record.health {
+        Some(health) => Some(reported_health(health, record)),
+        None if record.capabilities.has(Capability::ReportsHealth) => previous.health.clone(),
+        None => None,
+    }
+}
+
+fn reported_health(health: &Health, record: &AgentRecord) -> HealthStatus {
+    let beyond_limit = health.unhealthy_components.len().saturating_sub(COMPONENTS_LIMIT);
+    let left_out = beyond_limit + health.unhealthy_left_out as usize;
+    let collectors = record.collectors.iter().flat_map(|collectors| &collectors.health);
     HealthStatus {
         healthy: health.healthy,
         status: shorten(&health.status, WORD_LIMIT),
         started_at: health.started_at.map(Time),
         last_error: shorten(&health.last_error, SHORT_ERROR_LIMIT),
         attributes: short_values(health.attributes.as_ref()),
-        unhealthy_components: health
-            .unhealthy_components
-            .iter()
-            .take(COMPONENTS_LIMIT)
-            .map(|component| UnhealthyComponentStatus {
-                path: shorten(&component.path, WORD_LIMIT),
-                status: shorten(&component.status, WORD_LIMIT),
-                last_error: shorten(&component.last_error, SHORT_ERROR_LIMIT),
-                attributes: short_values(component.attributes.as_ref()),
-            })
-            .collect(),
+        unhealthy_components: health.unhealthy_components.iter().take(COMPONENTS_LIMIT).map(component).collect(),
         unhealthy_left_out: (left_out > 0).then(|| count(left_out)),
-        collectors: collectors
-            .map(|it| CollectorStatus { name: it.name, healthy: it.healthy, status: it.status })
-            .collect(),
+        collectors: collectors.map(collector).collect(),
     }
+}
+
+fn component(component: &UnhealthyComponent) -> UnhealthyComponentStatus {
+    UnhealthyComponentStatus {
+        path: shorten(&component.path, WORD_LIMIT),
+        status: shorten(&component.status, WORD_LIMIT),
+        last_error: shorten(&component.last_error, SHORT_ERROR_LIMIT),
+        attributes: short_values(component.attributes.as_ref()),
+    }
+}
+
+fn collector(collector: &CollectorHealth) -> CollectorStatus {
+    CollectorStatus { name: collector.name.clone(), healthy: collector.healthy, status: collector.status.clone() }
 }
 
 fn short_values(map: Option<&AttributeMap>) -> BTreeMap<String, String> {
@@ -158,15 +183,7 @@ fn short_values(map: Option<&AttributeMap>) -> BTreeMap<String, String> {
 }
 
 fn effective_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus) -> Option<EffectiveConfigStatus> {
-    let kept =
-        previous.effective_config.as_ref().filter(|_| record.capabilities.has(Capability::ReportsEffectiveConfig));
-    let reported = record
-        .effective_config
-        .as_ref()
-        .map(|config| (hex::encode(&config.hash), count(config.size), short_values(config.roles.as_ref())));
-    let (hash, size, roles) =
-        reported.or_else(|| kept.map(|config| (config.hash.clone(), config.size, config.roles.clone())))?;
-    let mut status = EffectiveConfigStatus { hash, size, roles, secret_ref: None, not_stored: None };
+    let mut status = effective_config_summary(record, previous)?;
     match &view.effective_config {
         EffectiveConfigView::None => return None,
         EffectiveConfigView::Hash => {}
@@ -174,24 +191,49 @@ fn effective_config(view: &AgentView, record: &AgentRecord, previous: &AgentStat
             status.secret_ref = Some(SecretName { name: (**secret).into() });
         }
         EffectiveConfigView::Stored(EffectiveConfigTextView::NotStored(reason)) => status.not_stored = Some(*reason),
-        // The previous fleet's Secret is deleted with that fleet.
         EffectiveConfigView::Stored(EffectiveConfigTextView::Unknown) => {
+            // The previous fleet's Secret is deleted with that fleet.
             let is_same_fleet = previous.fleet.as_ref() == view.fleet().map(|fleet| &fleet.name);
-            let previous = previous.effective_config.clone();
-            return previous.filter(|previous| is_same_fleet && previous.hash == status.hash).or(Some(status));
+            if is_same_fleet
+                && let Some(shown) = &previous.effective_config
+                && shown.hash == status.hash
+            {
+                return Some(shown.clone());
+            }
         }
     }
     Some(status)
 }
 
+/// Returns the hash, size and roles of the effective configuration, without anything about its text.
+fn effective_config_summary(record: &AgentRecord, previous: &AgentStatus) -> Option<EffectiveConfigStatus> {
+    if let Some(reported) = &record.effective_config {
+        return Some(EffectiveConfigStatus {
+            hash: hex::encode(reported.hash),
+            size: count(reported.size),
+            roles: short_values(reported.roles.as_ref()),
+            secret_ref: None,
+            not_stored: None,
+        });
+    }
+    if !record.capabilities.has(Capability::ReportsEffectiveConfig) {
+        return None;
+    }
+    let shown = previous.effective_config.clone()?;
+    Some(EffectiveConfigStatus { secret_ref: None, not_stored: None, ..shown })
+}
+
 fn available_components(record: &AgentRecord, previous: &AgentStatus) -> Option<AvailableComponentsStatus> {
-    let kept = previous
-        .available_components
-        .clone()
-        .filter(|_| record.capabilities.has(Capability::ReportsAvailableComponents));
+    let can_report = record.capabilities.has(Capability::ReportsAvailableComponents);
+    let kept = if can_report { previous.available_components.clone() } else { None };
     let Some(components) = &record.available_components else { return kept };
     let hash = hex::encode(&components.hash);
-    let names_key = components.names.as_deref().map(names_key).or_else(|| kept.filter(|it| it.hash == hash)?.names_key);
+    let names_key = match (&components.names, kept) {
+        (Some(names), _) => Some(names_key(names)),
+        // The agent has sent only the hash of the list that the status already describes.
+        (None, Some(kept)) if kept.hash == hash => kept.names_key,
+        (None, _) => None,
+    };
     Some(AvailableComponentsStatus { hash, count: components.count.map(count), names_key })
 }
 
@@ -206,7 +248,9 @@ fn conditions(
     // The agent may have disconnected long before this write, and the retention period starts at this time.
     if let LivenessView::Disconnected { since, .. } = view.connection.liveness {
         let connected = conditions.iter_mut().find(|condition| condition.type_ == ConditionType::Connected.as_str());
-        if let Some(connected) = connected.filter(|condition| condition.status == ConditionStatus::False.as_str()) {
+        if let Some(connected) = connected
+            && ConditionStatus::of(connected) == ConditionStatus::False
+        {
             connected.last_transition_time = Time(since);
         }
     }

@@ -26,7 +26,7 @@ fn owner() -> HolderIdentity {
 }
 
 fn at(now: Timestamp, owner: &HolderIdentity) -> RenderContext<'_> {
-    RenderContext { owner, epoch: 3, generation: 1, now }
+    RenderContext { owner, claim_epoch: 3, generation: 1, now }
 }
 
 fn rendered(view: &AgentView, previous: &AgentStatus) -> AgentStatus {

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     agents::writer::{
         WriterLimits,
-        queue::{StatusWriteResult, Urgency, WriteQueue},
+        queue::{NextWrite, StatusWriteResult, Urgency, WriteQueue},
     },
     kubernetes::RateLimits,
 };
@@ -49,7 +49,7 @@ fn constantly_changing_agents_do_not_delay_other_agents() {
         if has_changed {
             queue.touch(quiet, Urgency::Connection, start + Duration::from_millis(100) * (tick - 10));
         }
-        let Ok((uid, _)) = queue.pop(now) else { continue };
+        let NextWrite::Now(uid, _) = queue.pop(now) else { continue };
         assert_eq!(uid == quiet, has_changed, "a second after the change, at {tick}");
         queue.finish(uid, StatusWriteResult::Written, now);
     }
