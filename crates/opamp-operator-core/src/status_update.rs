@@ -18,6 +18,21 @@ use crate::{
 /// Maximum number of fleets in the status of an object that they name. The schemas have the same limit.
 pub const MAX_LISTED_FLEETS: usize = 64;
 
+/// The reasons of a rollout that runs.
+const RUNNING: &[FleetReason] = &[FleetReason::Progressing, FleetReason::RollingOut];
+/// The reasons of a rollout that something holds up.
+const HELD: &[FleetReason] = &[FleetReason::Frozen, FleetReason::Paused, FleetReason::WaitingForAgents];
+/// The reasons for `Ready=False` that are part of a normal rollout, or that a user has asked for.
+const EXPECTED: &[FleetReason] = &[
+    FleetReason::Progressing,
+    FleetReason::RollingOut,
+    FleetReason::WaitingForAgents,
+    FleetReason::Frozen,
+    FleetReason::Paused,
+    FleetReason::AwaitingContinue,
+    FleetReason::RolloutAborted,
+];
+
 /// A change of the status of an object.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StatusUpdate {
@@ -62,24 +77,33 @@ pub fn plan_input_status<R: ReadinessReason>(
 /// alone. The start of a rollout and its steps have their own events.
 #[must_use]
 pub fn transition(old: &[Condition], new: &[DesiredCondition]) -> Option<Transition> {
-    use FleetReason::{AwaitingContinue, Frozen, Paused, Progressing, RollingOut, RolloutAborted, WaitingForAgents};
     let old = find(old, ConditionType::Ready);
     let new = new.iter().find(|new| new.condition == ConditionType::Ready)?;
-    let is_same_status = old.is_some_and(|old| old.status == new.status.as_str());
-    let is_same_reason = old.is_some_and(|old| old.reason == new.reason);
-    let is_in = |reasons: &[FleetReason], name: &str| reasons.iter().any(|reason| reason.declaration().name == name);
-    let is_resumed = old.is_some_and(|old| is_in(&[Frozen, Paused, WaitingForAgents], &old.reason));
-    if is_same_status && is_same_reason || is_in(&[Progressing, RollingOut], new.reason) && !is_resumed {
+    if !is_worth_an_event(old, new) {
         return None;
     }
-    let is_expected = is_in(
-        &[Progressing, RollingOut, WaitingForAgents, Frozen, Paused, AwaitingContinue, RolloutAborted],
-        new.reason,
-    );
-    let is_ready = new.status != ConditionStatus::False;
-    let severity = if is_ready || is_expected { Severity::Normal } else { Severity::Warning };
-    let is_reported = !is_ready || old.is_some() && !is_same_status;
-    is_reported.then(|| Transition { severity, reason: new.reason, note: new.message.clone() })
+    let is_fault = new.status == ConditionStatus::False && !is_one_of(new.reason, EXPECTED);
+    let severity = if is_fault { Severity::Warning } else { Severity::Normal };
+    Some(Transition { severity, reason: new.reason, note: new.message.clone() })
+}
+
+fn is_worth_an_event(old: Option<&Condition>, new: &DesiredCondition) -> bool {
+    // The start of a rollout and its steps have their own events. Its resumption has none.
+    let was_held = old.is_some_and(|old| is_one_of(&old.reason, HELD));
+    if is_one_of(new.reason, RUNNING) && !was_held {
+        return false;
+    }
+    let is_not_ready = new.status == ConditionStatus::False;
+    let Some(old) = old else { return is_not_ready };
+    if ConditionStatus::of(old) != new.status {
+        return true;
+    }
+    is_not_ready && old.reason != new.reason
+}
+
+/// Returns whether a reason is in a list. Other kinds use the names of fleets when they report on a rollout.
+fn is_one_of(reason: &str, list: &[FleetReason]) -> bool {
+    FleetReason::from_name(reason).is_some_and(|reason| list.contains(&reason))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use kube_core::ObjectMeta;
 use opamp_operator_api::{
     agent_fleet::AgentFleet,
-    condition::{ConditionStatus, ConditionType, find},
+    condition::{ConditionType, is_true},
     remote_config::RemoteConfig,
 };
 
@@ -15,21 +15,47 @@ const COMMIT_LIMIT: usize = 128;
 
 /// Returns the commit for the next revision of a fleet. The objects may come from several repositories, so an edited
 /// object takes precedence, and then a commit that no revision has yet.
+#[must_use]
 pub fn next_commit(fleet: &AgentFleet, named: &NamedInputs) -> Option<String> {
-    let is_edited = fleet.status.as_ref().map(|status| status.observed_generation) != fleet.metadata.generation;
-    let objects = (named.remote_configs.values().map(|it| (&it.metadata, !is_rolled_out(it))))
-        .chain([(&fleet.metadata, is_edited)])
-        .chain(named.metadata().map(|metadata| (metadata, false)));
-    let records = || fleet.status.iter().flat_map(|status| &status.revisions);
-    let is_recorded = |commit| records().any(|record| record.commit.as_ref() == Some(commit));
-    let commits = objects.filter_map(|(metadata, is_edited)| Some((annotated_commit(metadata)?, is_edited)));
-    commits.min_by_key(|(commit, is_edited)| (!is_edited, is_recorded(*commit))).map(|(commit, _)| commit.clone())
+    let edited = commits(edited_objects(fleet, named));
+    let candidates = if edited.is_empty() { commits(all_objects(fleet, named)) } else { edited };
+    let new = candidates.iter().find(|commit| !is_recorded(fleet, commit));
+    new.or_else(|| candidates.first()).cloned()
+}
+
+/// Returns the objects with changes that the fleet has not processed yet.
+fn edited_objects<'a>(fleet: &'a AgentFleet, named: &'a NamedInputs) -> Vec<&'a ObjectMeta> {
+    let configs = named.remote_configs.values().filter(|config| !is_rolled_out(config));
+    let mut objects: Vec<&ObjectMeta> = configs.map(|config| &config.metadata).collect();
+    let observed_generation = fleet.status.as_ref().map(|status| status.observed_generation);
+    if observed_generation != fleet.metadata.generation {
+        objects.push(&fleet.metadata);
+    }
+    objects
+}
+
+/// Returns the fleet and its inputs, in the order in which their commits take precedence.
+fn all_objects<'a>(fleet: &'a AgentFleet, named: &'a NamedInputs) -> Vec<&'a ObjectMeta> {
+    let mut objects: Vec<&ObjectMeta> = named.remote_configs.values().map(|config| &config.metadata).collect();
+    objects.push(&fleet.metadata);
+    objects.extend(named.metadata());
+    objects
+}
+
+fn commits(objects: Vec<&ObjectMeta>) -> Vec<String> {
+    objects.into_iter().filter_map(annotated_commit).cloned().collect()
+}
+
+/// Returns whether a revision of the fleet already names this commit.
+fn is_recorded(fleet: &AgentFleet, commit: &str) -> bool {
+    let Some(status) = &fleet.status else { return false };
+    status.revisions.iter().any(|record| record.commit.as_deref() == Some(commit))
 }
 
 fn is_rolled_out(config: &RemoteConfig) -> bool {
-    let status = config.status.as_ref().filter(|status| Some(status.observed_generation) == config.metadata.generation);
-    let ready = status.and_then(|status| find(&status.conditions, ConditionType::Ready));
-    ready.is_some_and(|ready| ready.status == ConditionStatus::True.as_str())
+    let Some(status) = &config.status else { return false };
+    let is_current = Some(status.observed_generation) == config.metadata.generation;
+    is_current && is_true(&status.conditions, ConditionType::Ready)
 }
 
 fn annotated_commit(metadata: &ObjectMeta) -> Option<&String> {

@@ -39,70 +39,117 @@ pub struct FleetCounters {
     /// The number of members that could refuse an offer: they accept offers, and were connected within the last minute.
     /// Members that take only settings do not raise it while other members refuse their revision.
     pub present: i64,
-    /// The number of other members that refuse their revision, and examples of them.
-    absent_refusals: (i64, Vec<AgentFailure>),
+    /// The number of members that refuse their revision, but are not present.
+    absent_refusals: i64,
+    /// The first of these refusals.
+    absent_failures: Vec<AgentFailure>,
 }
 
 impl FleetCounters {
     /// Counts a member. The members must come in the order of their names.
     fn add(&mut self, agent: &AgentSummary, fleet_uid: &str, offered: Option<&String>, now: Timestamp) {
-        let counts = &mut self.counts;
-        counts.matched += 1;
+        self.counts.matched += 1;
         if agent.is_connected() {
-            counts.connected += 1;
-            counts.healthy += i64::from(is_true(agent.healthy.as_ref()));
-            let is_unhealthy = agent.healthy.as_ref().is_some_and(|health| health.status == ConditionStatus::False);
-            *counts.unhealthy.get_or_insert_default() += i64::from(is_unhealthy);
+            self.add_connected(agent);
         }
         // Members that wait for a user's approval are offered nothing that they could answer.
         if agent.is_pending() {
-            *counts.pending_approval.get_or_insert_default() += 1;
+            *self.counts.pending_approval.get_or_insert_default() += 1;
             return;
         }
-        for (kind, reason) in prerequisites().filter_map(|(kind, _)| Some((kind, agent.prerequisites[kind]?))) {
-            (result_rules(kind).count)(counts, reason);
+        for (kind, _) in prerequisites() {
+            if let Some(reason) = agent.prerequisites[kind] {
+                (result_rules(kind).count)(&mut self.counts, reason);
+            }
         }
-        counts.unsupported += i64::from(!agent.accepts_remote_config());
-        let takes_settings = agent.accepts_connection_settings() || is_offered_settings(agent);
-        if !takes_settings && !takes_more_than_settings(agent) {
+        if !agent.accepts_remote_config() {
+            self.counts.unsupported += 1;
+        }
+        if !takes_settings(agent) && !takes_more_than_settings(agent) {
             return;
         }
-        let reported = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == *fleet_uid);
-        let is_comparable = reported.zip(offered).is_some_and(|(reported, offered)| *reported.hash == **offered);
-        let has_applied = is_comparable && runs_its_revision(agent);
-        let is_present = agent.is_connected() || agent.is_reconnecting(RECONNECT_GRACE_PERIOD, now);
-        self.present += i64::from(is_present);
-        counts.up_to_date += i64::from(has_applied && agent.is_connected());
-        if is_comparable && let OfferProgress::Refused(refusal) = &agent.progress {
-            let (absent, examples) = &mut self.absent_refusals;
-            let (failed, failures) =
-                if is_present { (&mut counts.failed, &mut self.failures) } else { (absent, examples) };
-            *failed += 1;
-            add_failure(failures, agent, refusal.reason, &refusal.message);
+        if is_present(agent, now) {
+            self.present += 1;
         }
+        // The results in a status belong to the revision that it shows.
+        if offered.is_some_and(|offered| shows_revision(agent, fleet_uid, offered)) {
+            self.add_result(agent, now);
+        }
+    }
+
+    fn add_connected(&mut self, agent: &AgentSummary) {
+        self.counts.connected += 1;
+        match agent.healthy.as_ref().map(|healthy| healthy.status) {
+            Some(ConditionStatus::True) => self.counts.healthy += 1,
+            Some(ConditionStatus::False) => *self.counts.unhealthy.get_or_insert_default() += 1,
+            Some(ConditionStatus::Unknown) | None => {}
+        }
+    }
+
+    /// Counts what a member has done with the revision that the fleet offers to it.
+    fn add_result(&mut self, agent: &AgentSummary, now: Timestamp) {
+        if agent.is_connected() && runs_its_revision(agent) {
+            self.counts.up_to_date += 1;
+        }
+        let OfferProgress::Refused(refusal) = &agent.progress else { return };
+        if is_present(agent, now) {
+            self.counts.failed += 1;
+            add_failure(&mut self.failures, agent, refusal.reason, &refusal.message);
+        } else {
+            self.absent_refusals += 1;
+            add_failure(&mut self.absent_failures, agent, refusal.reason, &refusal.message);
+        }
+    }
+
+    /// Counts the refusals of absent members like those of present ones.
+    fn include_absent_refusals(&mut self) {
+        self.counts.failed += self.absent_refusals;
+        self.absent_refusals = 0;
+        self.failures.append(&mut self.absent_failures);
+        self.failures.sort_by(|one, other| one.agent.cmp(&other.agent));
+        self.failures.truncate(MAX_FAILURES);
     }
 
     /// A fleet must not become ready because all agents have exited with an error.
     fn has_only_absent_refusals(&self) -> bool {
-        self.counts.up_to_date == 0 && self.counts.failed == 0 && self.absent_refusals.0 > 0
+        self.counts.up_to_date == 0 && self.counts.failed == 0 && self.absent_refusals > 0
     }
+}
+
+/// Returns whether the agent is connected, or is expected to return.
+fn is_present(agent: &AgentSummary, now: Timestamp) -> bool {
+    agent.is_connected() || agent.is_reconnecting(RECONNECT_GRACE_PERIOD, now)
+}
+
+fn shows_revision(agent: &AgentSummary, fleet_uid: &str, hash: &str) -> bool {
+    agent.revision.as_ref().is_some_and(|shown| *shown.fleet_uid == *fleet_uid && *shown.hash == *hash)
+}
+
+fn takes_settings(agent: &AgentSummary) -> bool {
+    agent.accepts_connection_settings() || is_offered_settings(agent)
 }
 
 fn takes_more_than_settings(agent: &AgentSummary) -> bool {
     agent.accepts_remote_config() || prerequisites().any(|(kind, _)| kind.is_accepted_with(agent.capabilities))
 }
 
+/// Returns whether the agent has applied its revision. The last part that the agent accepts decides.
 fn runs_its_revision(agent: &AgentSummary) -> bool {
-    let has =
-        |status| prerequisites().any(|(kind, _)| agent.prerequisites[kind].map(AgentReason::verdict) == Some(status));
-    if has(ConditionStatus::False) {
-        false
-    } else if agent.accepts_remote_config() {
-        is_true(agent.config_applied.as_ref())
-    } else {
-        has(ConditionStatus::True)
-            || is_offered_settings(agent) && *agent.progress_with_settings() == OfferProgress::Applied
+    if has_prerequisite(agent, ConditionStatus::False) {
+        return false;
     }
+    if agent.accepts_remote_config() {
+        return agent.config_applied.as_ref().is_some_and(ConditionSummary::is_true);
+    }
+    if has_prerequisite(agent, ConditionStatus::True) {
+        return true;
+    }
+    is_offered_settings(agent) && *agent.progress_with_settings() == OfferProgress::Applied
+}
+
+/// Returns whether the condition of any prerequisite has this status.
+fn has_prerequisite(agent: &AgentSummary, status: ConditionStatus) -> bool {
+    prerequisites().any(|(kind, _)| agent.prerequisites[kind].map(AgentReason::verdict) == Some(status))
 }
 
 fn is_offered_settings(agent: &AgentSummary) -> bool {
@@ -126,6 +173,7 @@ pub fn add_failure(failures: &mut Vec<AgentFailure>, agent: &AgentSummary, reaso
 pub type FleetMembers = BTreeMap<ObjectKey, Vec<Arc<AgentSummary>>>;
 
 /// Finds the members of all fleets. `agents` are ordered by UID.
+#[must_use]
 pub fn group_by_fleet(agents: Vec<Arc<AgentSummary>>) -> FleetMembers {
     let mut members = FleetMembers::new();
     for agent in agents.into_iter().filter(|agent| agent.is_matched) {
@@ -137,6 +185,7 @@ pub fn group_by_fleet(agents: Vec<Arc<AgentSummary>>) -> FleetMembers {
 }
 
 /// Compares the members of a fleet with the revisions that it offers.
+#[must_use]
 pub fn count(
     members: &[Arc<AgentSummary>],
     fleet_uid: &str,
@@ -144,7 +193,8 @@ pub fn count(
     now: Timestamp,
 ) -> FleetCounters {
     let mut counters = FleetCounters::default();
-    (counters.counts.pending_approval, counters.counts.unhealthy) = (Some(0), Some(0));
+    counters.counts.pending_approval = Some(0);
+    counters.counts.unhealthy = Some(0);
     // Members that take only settings prove nothing about the rest of a revision.
     let mut configured = FleetCounters::default();
     for agent in members {
@@ -158,17 +208,9 @@ pub fn count(
         counters.present = configured.present;
     }
     if counters.has_only_absent_refusals() || configured.has_only_absent_refusals() {
-        let (absent, examples) = std::mem::take(&mut counters.absent_refusals);
-        counters.counts.failed += absent;
-        counters.failures.extend(examples);
-        counters.failures.sort_by(|a, b| a.agent.cmp(&b.agent));
-        counters.failures.truncate(MAX_FAILURES);
+        counters.include_absent_refusals();
     }
     counters
-}
-
-fn is_true(condition: Option<&ConditionSummary>) -> bool {
-    condition.is_some_and(|condition| condition.status == ConditionStatus::True)
 }
 
 #[cfg(test)]

@@ -3,7 +3,9 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use opamp::{InstanceUid, memory::MemoryAccount, offers::OfferHash, text::shorten};
+use opamp::{
+    InstanceUid, memory::MemoryAccount, messages::AgentCapabilities as Capability, reports::Attributes, text::shorten,
+};
 use opamp_operator_api::rollout::RolloutStatus;
 
 use crate::{
@@ -22,7 +24,9 @@ use crate::{
 /// A member whose offer changes.
 #[derive(Clone, Debug)]
 pub struct AffectedAgent {
+    /// The member.
     pub agent: Arc<AgentSummary>,
+    /// The hash of the agent and the update, which decides how early the agent gets the update.
     pub bucket: Bucket,
     /// Whether the update changes a section of the connection settings that the agent accepts.
     pub gets_settings: bool,
@@ -32,11 +36,13 @@ pub struct AffectedAgent {
 
 impl AffectedAgent {
     /// Returns what the agent has done with the update. Withheld settings matter only if the update changes them.
+    #[must_use]
     pub fn progress(&self) -> &OfferProgress {
         if self.gets_settings { self.agent.progress_with_settings() } else { &self.agent.progress }
     }
 
     /// Returns the number that the threshold of this rollout is compared with.
+    #[must_use]
     pub fn position(&self, rollout: &RolloutStatus) -> Bucket {
         self.bucket.canaries_first(rollout.selector.as_ref(), |key| self.agent.attributes.get(key))
     }
@@ -53,6 +59,7 @@ pub struct RevisionComparison {
     last_files: Vec<Arc<AgentFiles>>,
 }
 
+/// The result for the files of one agent. It is valid while the agent has these attributes.
 struct FilesComparison {
     attributes: InternedAttributes,
     is_changed: bool,
@@ -60,10 +67,14 @@ struct FilesComparison {
 }
 
 impl RevisionComparison {
+    /// Creates a comparison without results. `current` is `None` for the first revision of a fleet.
+    #[must_use]
     pub fn new(current: Option<Arc<LoadedRevision>>, update: Arc<LoadedRevision>, secrets: SecretContent) -> Self {
         Self { current, update, secrets, files: HashMap::new(), last_files: Vec::new() }
     }
 
+    /// Returns whether both compare the same revisions, so that the results of one are valid for the other.
+    #[must_use]
     pub fn has_same_revisions(&self, other: &Self) -> bool {
         self.current == other.current && self.update == other.update
     }
@@ -86,59 +97,81 @@ impl RevisionComparison {
 
     /// Returns the affected members in the same order.
     pub fn affected(&mut self, members: &[Arc<AgentSummary>], fleet_uid: &str) -> Vec<AffectedAgent> {
-        let (mut known, mut affected) = (std::mem::take(&mut self.files), Vec::new());
-        let settings = self.current.as_ref().and_then(|current| current.settings());
-        let sections =
-            self.update.settings().map(|it| it.changed_sections(settings.map(AsRef::as_ref))).unwrap_or_default();
+        // Only the results of current members are put back.
+        let mut known = std::mem::take(&mut self.files);
+        let changed_sections = self.changed_sections();
         let update = self.update.hash().short();
+        let mut affected = Vec::new();
         for agent in members.iter().filter(|agent| !agent.is_pending()) {
-            let files = known.remove(&agent.uid).filter(|files| files.attributes == agent.attributes);
-            let files = files.unwrap_or_else(|| self.compare_files(agent));
+            let files = match known.remove(&agent.uid) {
+                Some(files) if files.attributes == agent.attributes => files,
+                Some(_) | None => self.compare_files(agent),
+            };
             let gets_files = agent.accepts_remote_config() && files.is_changed;
-            let (current, next) = (self.current.as_ref().map(|it| it.without_files()), self.update.without_files());
-            let gets_more = next.has_new_prerequisites(current, agent.capabilities, |key| agent.attributes.get(key));
-            let gets_settings = sections.iter().any(|section| agent.capabilities.has(*section));
-            if gets_files || gets_more || gets_settings {
-                let (bucket, error) = (Bucket::of(&agent.uid, fleet_uid, &update), files.error.clone());
+            let gets_settings = changed_sections.iter().any(|section| agent.capabilities.has(*section));
+            if gets_files || gets_settings || self.has_new_prerequisites(agent) {
                 affected.push(AffectedAgent {
                     agent: Arc::clone(agent),
-                    bucket,
+                    bucket: Bucket::of(&agent.uid, fleet_uid, &update),
                     gets_settings,
-                    error: error.filter(|_| gets_files),
+                    error: if gets_files { files.error.clone() } else { None },
                 });
             }
             self.files.insert(agent.uid, files);
         }
-        // Nobody pays for them.
+        // No memory account pays for these files.
         self.last_files.clear();
         affected
     }
 
+    /// Returns the sections of the connection settings that the update changes, as the capabilities that they need.
+    fn changed_sections(&self) -> Vec<Capability> {
+        let Some(update) = self.update.settings() else { return Vec::new() };
+        let current = self.current.as_ref().and_then(|current| current.settings());
+        update.changed_sections(current.map(AsRef::as_ref))
+    }
+
+    fn has_new_prerequisites(&self, agent: &AgentSummary) -> bool {
+        let current = self.current.as_ref().map(|current| current.without_files());
+        self.update.without_files().has_new_prerequisites(current, agent.capabilities, |key| agent.attributes.get(key))
+    }
+
     fn compare_files(&mut self, agent: &AgentSummary) -> FilesComparison {
         let attributes = agent.attributes.to_attributes();
-        let files = |revision: &Arc<LoadedRevision>| {
-            let render =
-                || Arc::new(revision.render(&agent.uid, &attributes, self.secrets, &MemoryAccount::unlimited()));
-            revision.known_files(&agent.uid, &attributes, self.last_files.iter()).unwrap_or_else(render)
-        };
-        let (current_files, update_files) = (self.current.as_ref().map(files), files(&self.update));
-        let current = &current_files.as_ref().map_or(Ok(None), |files| files.offer.clone());
-        let update = &update_files.offer.clone();
-        self.last_files = Vec::from_iter(current_files);
-        self.last_files.push(update_files);
-        FilesComparison {
+        let current = self.current.as_ref().map(|current| self.files_for(current, &agent.uid, &attributes));
+        let update = self.files_for(&self.update, &agent.uid, &attributes);
+        let current_offer = current.as_ref().map_or(&Ok(None), |files| &files.offer);
+        let comparison = FilesComparison {
             attributes: agent.attributes.clone(),
-            // Without files, the operator sends nothing.
-            is_changed: update
-                .as_ref()
-                .map_or_else(|_| current.is_ok(), |files| files.is_some() && hash(current) != hash(update)),
-            error: update.as_ref().err().map(|error| shorten(&error.to_string(), FAILURE_LIMIT).into()),
+            is_changed: is_changed(current_offer, &update.offer),
+            error: update.offer.as_ref().err().map(|error| shorten(&error.to_string(), FAILURE_LIMIT).into()),
+        };
+        self.last_files = match current {
+            Some(current) => vec![current, update],
+            None => vec![update],
+        };
+        comparison
+    }
+
+    /// Returns the files of an agent in one revision. Renders them only if they differ from those of the last agent.
+    fn files_for(&self, revision: &Arc<LoadedRevision>, uid: &InstanceUid, attributes: &Attributes) -> Arc<AgentFiles> {
+        if let Some(known) = revision.known_files(uid, attributes, self.last_files.iter()) {
+            return known;
         }
+        Arc::new(revision.render(uid, attributes, self.secrets, &MemoryAccount::unlimited()))
     }
 }
 
-fn hash(offer: &OfferResult) -> Option<OfferHash> {
-    Some(offer.as_ref().ok()?.as_ref()?.hash)
+/// Returns whether the update changes anything about the files of an agent.
+fn is_changed(current: &OfferResult, update: &OfferResult) -> bool {
+    match (current, update) {
+        // Without files, the operator sends nothing.
+        (_, Ok(None)) => false,
+        (Ok(Some(current)), Ok(Some(update))) => current.hash != update.hash,
+        (Ok(None) | Err(_), Ok(Some(_))) => true,
+        // Only a new error is a change.
+        (_, Err(_)) => current.is_ok(),
+    }
 }
 
 #[cfg(test)]

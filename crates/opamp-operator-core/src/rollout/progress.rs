@@ -1,10 +1,20 @@
 //! Combines the results of all kinds of offers. Rollouts and the counters of a fleet depend only on this result.
 
 use jiff::Timestamp;
-use opamp::{offers::OfferKind, text::shorten};
-use opamp_operator_api::{agent::AgentStatus, reasons::AgentReason};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use opamp::{
+    capabilities::CapabilitySet,
+    messages::AgentCapabilities as Capability,
+    offers::{OfferKind, OfferState},
+    text::shorten,
+};
+use opamp_operator_api::{
+    agent::{AgentConnectionSettings, AgentStatus},
+    condition::find,
+    reasons::AgentReason,
+};
 
-use crate::rollout::offer_kinds::result_rules;
+use crate::{agent_summary::offer_state::parse_state, rollout::offer_kinds::result_rules};
 
 /// The maximum length in bytes of a stored error message. It is enough for the samples in a fleet's status, of which
 /// there are at most twenty.
@@ -38,39 +48,68 @@ pub struct RefusedOffer {
 }
 
 impl OfferProgress {
+    /// Reads the progress from the status of an Agent. The first rule that applies decides.
     pub(crate) fn of(status: &AgentStatus) -> Self {
-        let find = |reason: &AgentReason| {
-            let wanted = (reason.condition().as_str(), reason.declaration().name);
-            Some((*reason, &status.conditions.iter().find(|it| (&*it.type_, &*it.reason) == wanted)?.message))
-        };
+        if let Some(refused) = Self::refused_by_condition(status) {
+            return refused;
+        }
+        let settings = settings_to_report_on(status);
+        if let Some(settings) = settings
+            && let Some(failed) = &settings.failed
+            && settings.offered.as_ref() == Some(&failed.hash)
+        {
+            return Self::refused("ConnectionSettingsFailed", &failed.error, Some(failed.at.0));
+        }
+        let mut unfinished = OfferKind::ALL.into_iter().flat_map(|kind| result_rules(kind).unfinished);
+        if unfinished.any(|reason| condition_with(status, *reason).is_some()) {
+            return Self::Applying;
+        }
+        let settings_state = settings.and_then(|settings| parse_state(settings.status.as_deref()?));
+        if settings_state == Some(OfferState::Applying) {
+            return Self::Connecting;
+        }
+        let is_config_unanswered = condition_with(status, AgentReason::Pending).is_some();
+        let are_settings_unanswered = settings.is_some_and(|settings| settings.offered != settings.last_reported);
+        if is_config_unanswered || are_settings_unanswered {
+            return Self::Unanswered;
+        }
+        Self::Applied
+    }
+
+    /// Returns the first refusal that a condition shows.
+    fn refused_by_condition(status: &AgentStatus) -> Option<Self> {
         // A failed prerequisite explains more than the configuration that depends on it.
         let mut kinds = OfferKind::ALL.map(result_rules);
         kinds.sort_by_key(|rules| rules.prerequisite.is_none());
-        if let Some((reason, message)) = kinds.iter().flat_map(|rules| rules.refusals).find_map(find) {
-            let config = status.remote_config.as_ref().filter(|_| reason == AgentReason::ConfigFailed);
-            let at = config.and_then(|config| Some(config.failed.as_ref()?.at.0));
-            return Self::refused(reason.declaration().name, message, at);
+        for &reason in kinds.iter().flat_map(|rules| rules.refusals) {
+            let Some(condition) = condition_with(status, reason) else { continue };
+            let at = if reason == AgentReason::ConfigFailed { config_failed_at(status) } else { None };
+            return Some(Self::refused(reason.declaration().name, &condition.message, at));
         }
-        let reports = status.capabilities.iter().any(|capability| capability == "ReportsConnectionSettingsStatus");
-        let settings = status.connection_settings.as_ref().filter(|settings| reports && settings.offered.is_some());
-        let failed =
-            settings.and_then(|it| it.failed.as_ref().filter(|failed| Some(&failed.hash) == it.offered.as_ref()));
-        if let Some(failed) = failed {
-            Self::refused("ConnectionSettingsFailed", &failed.error, Some(failed.at.0))
-        } else if kinds.iter().flat_map(|rules| rules.unfinished).find_map(find).is_some() {
-            Self::Applying
-        } else if settings.is_some_and(|it| it.status.as_deref() == Some("Applying")) {
-            Self::Connecting
-        } else if find(&AgentReason::Pending).is_some() || settings.is_some_and(|it| it.offered != it.last_reported) {
-            Self::Unanswered
-        } else {
-            Self::Applied
-        }
+        None
     }
 
     fn refused(reason: &'static str, message: &str, at: Option<Timestamp>) -> Self {
         Self::Refused(Box::new(RefusedOffer { reason, message: shorten(message, FAILURE_LIMIT).into(), at }))
     }
+}
+
+/// Returns the condition to which a reason belongs, if it has this reason now.
+fn condition_with(status: &AgentStatus, reason: AgentReason) -> Option<&Condition> {
+    let condition = find(&status.conditions, reason.condition())?;
+    (AgentReason::from_name(&condition.reason) == Some(reason)).then_some(condition)
+}
+
+fn config_failed_at(status: &AgentStatus) -> Option<Timestamp> {
+    let failed = status.remote_config.as_ref()?.failed.as_ref()?;
+    Some(failed.at.0)
+}
+
+/// Returns the connection settings, if the agent is offered some and can report their result.
+fn settings_to_report_on(status: &AgentStatus) -> Option<&AgentConnectionSettings> {
+    let settings = status.connection_settings.as_ref()?;
+    let can_report = CapabilitySet::from_names(&status.capabilities).has(Capability::ReportsConnectionSettingsStatus);
+    if can_report && settings.offered.is_some() { Some(settings) } else { None }
 }
 
 #[cfg(test)]

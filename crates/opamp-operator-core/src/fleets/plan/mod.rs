@@ -79,6 +79,7 @@ pub struct AgentFleetPlan {
 
 impl AgentFleetPlan {
     /// Returns whether the plan takes an update away from agents. Such a write must not wait.
+    #[must_use]
     pub fn rolls_back(&self) -> bool {
         self.status.as_ref().is_some_and(|update| update.patch["rollout"]["phase"] == json!(RolloutPhase::RolledBack))
     }
@@ -95,37 +96,73 @@ pub fn plan(
     if fleet.metadata.deletion_timestamp.is_some() {
         return (AgentFleetPlan::default(), None);
     }
-    let (previous, mut create) = (fleet.status.clone().unwrap_or_default(), None);
+    let previous = fleet.status.clone().unwrap_or_default();
     let wanted = wanted_revision(fleet, &previous, observed);
-    let ObservedFleetState { commit, members, affected, leading_since, .. } = *observed;
-    let is_stored = |hash: &String| observed.stored.contains_key(&secret_of(fleet, hash));
-    let other_current = previous.current_revision.as_ref().filter(|current| !is_compiled(current, observed));
-    let is_current_lost = affected.is_none() && other_current.is_some_and(|current| !is_stored(current));
-    let inputs =
-        RolloutInputs { wanted: wanted.as_deref().ok(), commit, members, affected, is_current_lost, leading_since };
+    let inputs = RolloutInputs {
+        wanted: wanted.as_deref().ok(),
+        commit: observed.commit,
+        members: observed.members,
+        affected: observed.affected,
+        is_current_lost: is_current_lost(fleet, &previous, observed),
+        leading_since: observed.leading_since,
+    };
     let RolloutPlan { mut status, reason, mut events, deadline } = advance(fleet, inputs, now);
-    if let (Ok(compiled), Some(update)) = (observed.inputs, &status.update_revision)
+
+    let mut create = None;
+    if let Ok(compiled) = observed.inputs
+        && let Some(update) = &status.update_revision
         && is_compiled(update, observed)
     {
         // The revision is new, a user has deleted its Secret, or the content of the Secret is not checked yet.
-        create = (!is_stored(update)).then(|| compiled.revision.to_secret(fleet));
+        if !is_stored(fleet, update, observed) {
+            create = Some(compiled.revision.to_secret(fleet));
+        }
         status.warnings = warnings(fleet, compiled);
     }
+
     status.observed_generation = fleet.metadata.generation.unwrap_or_default();
-    let reasons = reasons(fleet, observed, &status, wanted.err().unwrap_or_default(), reason);
+    let invalid = wanted.err().unwrap_or_default();
+    let reasons = reasons(fleet, observed, &status, invalid, reason);
     let findings = readiness_conditions(&with_annotations(reasons, fleet, now));
-    events.extend(transition(&previous.conditions, &findings));
+    if let Some(event) = transition(&previous.conditions, &findings) {
+        events.push(event);
+    }
     status.conditions = merge(&previous.conditions, findings, Some(status.observed_generation), now);
-    let credentials = match observed.inputs.as_ref().map_err(Vec::as_slice) {
-        // Another failed write would keep this reason out of the status.
-        Err([(FleetReason::StorageFailed, _)]) => CredentialsSecretChange::Nothing,
-        Ok(_) | Err(_) => observed.credentials.change.clone(),
+
+    // Another failed write would keep the reason `StorageFailed` out of the status.
+    let credentials = if has_storage_failed(observed) {
+        CredentialsSecretChange::Nothing
+    } else {
+        observed.credentials.change.clone()
     };
-    let obsolete = obsolete(fleet, &status, observed.stored);
-    (
-        AgentFleetPlan { credentials, create, status: StatusUpdate::between(&previous, &status, events), obsolete },
-        deadline,
-    )
+    let plan = AgentFleetPlan {
+        credentials,
+        create,
+        status: StatusUpdate::between(&previous, &status, events),
+        obsolete: obsolete(fleet, &status, observed.stored),
+    };
+    (plan, deadline)
+}
+
+/// Returns whether no replica can load the current revision any more.
+fn is_current_lost(fleet: &AgentFleet, status: &AgentFleetStatus, observed: &ObservedFleetState<'_>) -> bool {
+    let Some(current) = &status.current_revision else { return false };
+    // The affected agents are known only after the leader has loaded the revisions.
+    if observed.affected.is_some() {
+        return false;
+    }
+    !is_compiled(current, observed) && !is_stored(fleet, current, observed)
+}
+
+/// Returns whether the Secret of this revision exists.
+fn is_stored(fleet: &AgentFleet, hash: &str, observed: &ObservedFleetState<'_>) -> bool {
+    observed.stored.contains_key(&secret_of(fleet, hash))
+}
+
+/// Returns whether the API server has recently refused a Secret of the fleet.
+fn has_storage_failed(observed: &ObservedFleetState<'_>) -> bool {
+    let Err(faults) = observed.inputs else { return false };
+    matches!(faults.as_slice(), [(FleetReason::StorageFailed, _)])
 }
 
 /// Returns whether the inputs of the fleet result in this revision.
@@ -139,14 +176,32 @@ fn wanted_revision(
     status: &AgentFleetStatus,
     observed: &ObservedFleetState<'_>,
 ) -> Result<String, Vec<FleetFault>> {
-    let can_store = !matches!(observed.inputs.as_ref().map_err(Vec::as_slice), Err([(FleetReason::StorageFailed, _)]));
-    let Some(pin) = fleet.spec.revision.as_ref().filter(|pin| can_store && !is_compiled(pin, observed)) else {
-        return observed.inputs.as_ref().map(|compiled| compiled.revision.hash().to_string()).map_err(Vec::clone);
-    };
-    let record = status.revisions.iter().find(|record| short(&record.hash) == pin);
-    let record = record.filter(|_| observed.stored.contains_key(&secret_of(fleet, pin)));
+    if let Some(pin) = &fleet.spec.revision
+        && !is_compiled(pin, observed)
+        && !has_storage_failed(observed)
+    {
+        return pinned_revision(fleet, pin, status, observed);
+    }
+    match observed.inputs {
+        Ok(compiled) => Ok(compiled.revision.hash().to_string()),
+        Err(faults) => Err(faults.clone()),
+    }
+}
+
+/// Returns the complete hash of the revision in `spec.revision`, if both its record and its Secret are kept.
+fn pinned_revision(
+    fleet: &AgentFleet,
+    pin: &str,
+    status: &AgentFleetStatus,
+    observed: &ObservedFleetState<'_>,
+) -> Result<String, Vec<FleetFault>> {
+    if let Some(record) = status.revisions.iter().find(|record| short(&record.hash) == pin)
+        && is_stored(fleet, pin, observed)
+    {
+        return Ok(record.hash.clone());
+    }
     let message = format!("revision {pin} is not kept; choose one from status.revisions, or remove spec.revision");
-    record.map(|record| record.hash.clone()).ok_or_else(|| vec![(FleetReason::RevisionNotFound, message)])
+    Err(vec![(FleetReason::RevisionNotFound, message)])
 }
 
 /// Returns the name of the Secret that contains a revision of this fleet. `hash` is the full hash or its short form.
@@ -172,30 +227,39 @@ fn reasons(
     fleet: &AgentFleet,
     observed: &ObservedFleetState<'_>,
     status: &AgentFleetStatus,
-    mut reasons: Vec<FleetFault>,
+    invalid: Vec<FleetFault>,
     rollout: FleetReason,
 ) -> Vec<FleetFault> {
-    if let (Some((_, message)), Some(revision)) = (reasons.first_mut(), &status.current_revision) {
+    let has_valid_revision = invalid.is_empty();
+    let has_rollout_failed = rollout.readiness() == ResourceReadiness::Stalled;
+    let rollout_message = with_warnings(readiness::message(rollout, fleet, status), &status.warnings);
+
+    let mut reasons = invalid;
+    if let Some((_, message)) = reasons.first_mut()
+        && let Some(revision) = &status.current_revision
+    {
         *message = format!("{message}; revision {revision} is still offered");
     }
-    let (invalid, message) =
-        (reasons.len(), with_warnings(readiness::message(rollout, fleet, status), &status.warnings));
+    if has_rollout_failed {
+        reasons.push((rollout, rollout_message.clone()));
+    }
     reasons.extend(other_faults(fleet, observed));
-    if rollout.readiness() == ResourceReadiness::Stalled {
-        reasons.insert(invalid, (rollout, message));
-    } else if invalid == 0 {
-        reasons.push((rollout, message));
+    // Without a valid revision, the progress would describe an earlier spec.
+    if has_valid_revision && !has_rollout_failed {
+        reasons.push((rollout, rollout_message));
     }
     reasons
 }
 
 /// Adds a freeze and an invalid command to the most important message.
 fn with_annotations(mut reasons: Vec<FleetFault>, fleet: &AgentFleet, now: Timestamp) -> Vec<FleetFault> {
-    if let (Some((_, message)), Some(freeze)) = (reasons.first_mut(), Freeze::of(fleet, now)) {
+    let Some((_, message)) = reasons.first_mut() else { return reasons };
+    if let Some(freeze) = Freeze::of(fleet, now) {
         *message = format!("{freeze}; {message}");
     }
-    let command = fleet.annotations().get(ROLLOUT_ANNOTATION).map(|text| text.parse::<RolloutCommand>());
-    if let (Some((_, message)), Some(Err(error))) = (reasons.first_mut(), command) {
+    if let Some(command) = fleet.annotations().get(ROLLOUT_ANNOTATION)
+        && let Err(error) = command.parse::<RolloutCommand>()
+    {
         *message = format!("{error}; {message}");
     }
     reasons
