@@ -9,7 +9,7 @@ use std::{
 
 use jiff::Timestamp;
 use opamp::InstanceUid;
-use opamp_operator_api::{ObjectKey, agent::Access, condition::ConditionStatus};
+use opamp_operator_api::{ObjectKey, agent::Access};
 use opamp_operator_core::{
     agent_summary::{Acceptance, AgentSummary},
     fleets::{FleetEntry, FleetSnapshot, fleet::Offering},
@@ -73,6 +73,17 @@ pub struct DueCleanup {
     pub gone_replicas: BTreeSet<HolderIdentity>,
 }
 
+/// The facts about all agents that one round needs for the decision about each.
+struct Round<'a> {
+    gone_replicas: BTreeSet<HolderIdentity>,
+    /// The objects that an interrupted move has left behind.
+    surplus: BTreeSet<ObjectKey>,
+    /// The agents that another agent names as its predecessor.
+    predecessors: BTreeSet<InstanceUid>,
+    retention: &'a dyn Fn(&AgentSummary) -> RetentionPeriod,
+    now: Timestamp,
+}
+
 /// The state that is kept between cleanup rounds.
 #[derive(Debug, Default)]
 pub struct CleanupPlanner {
@@ -120,38 +131,66 @@ impl CleanupPlanner {
     ) -> DueCleanup {
         let (instant, wall) = now;
         let owners: BTreeSet<HolderIdentity> =
-            agents.iter().filter(|agent| agent.is_connected()).filter_map(owner).collect();
-        let gone_replicas = liveness.gone(&owners, instant);
-        let surplus = self.surplus_objects(agents, instant);
-        if !self.needs_matching.is_empty() {
-            let disconnected: BTreeSet<_> = agents.iter().filter(|it| is_disconnected(it)).map(|it| key(it)).collect();
-            self.needs_matching.retain(|agent| disconnected.contains(agent));
-        }
+            agents.iter().filter(|agent| agent.is_connected()).filter_map(|agent| owner(agent)).collect();
+        let round = Round {
+            gone_replicas: liveness.gone(&owners, instant),
+            surplus: self.surplus_objects(agents, instant),
+            predecessors: agents.iter().filter_map(|agent| agent.predecessor).collect(),
+            retention: &retention,
+            now: wall,
+        };
+        self.forget_connected_agents(agents);
         self.next_pod_check.retain(|_, at| instant < *at);
-        let predecessors: BTreeSet<_> = agents.iter().filter_map(|agent| agent.predecessor).collect();
-        let mut tasks = Vec::new();
-        for agent in agents.iter().filter(|agent| !agent.is_terminating) {
-            let may_expire = !passes_on_revocations(agent, &predecessors, wall);
-            let needs_matching = || self.needs_matching.contains(&key(agent));
-            let has_new_command = agent.requests.as_ref().is_some_and(|requests| requests.is_condition_outdated);
-            let is_outdated =
-                is_disconnected(agent) && (has_new_command || has_unapplied_decision(agent) || needs_matching());
-            let is_orphaned = agent.is_connected() && owner(agent).is_some_and(|owner| gone_replicas.contains(&owner));
-            let has_expired = may_expire && is_expired(agent, &retention, wall);
-            if surplus.contains(&key(agent)) || has_expired {
-                tasks.push(CleanupTask::Delete(Arc::clone(agent)));
-            } else if is_orphaned || is_outdated {
-                tasks.push(CleanupTask::UpdateStatus(Arc::clone(agent)));
-            } else if may_expire
-                && expires_with_pod(agent, &retention, wall)
-                && !self.next_pod_check.contains_key(&key(agent))
-            {
-                tasks.push(CleanupTask::DeleteIfPodIsGone(Arc::clone(agent)));
-            }
+
+        let mut tasks: Vec<_> = agents.iter().filter_map(|agent| self.task_for(agent, &round)).collect();
+        for (lease, version) in liveness.expired(instant) {
+            tasks.push(CleanupTask::DeleteLease(lease, version));
         }
-        let expired = liveness.expired(instant).into_iter();
-        tasks.extend(expired.map(|(lease, version)| CleanupTask::DeleteLease(lease, version)));
-        DueCleanup { tasks, gone_replicas }
+        DueCleanup { tasks, gone_replicas: round.gone_replicas }
+    }
+
+    /// Returns the task for one object. The first rule that applies decides.
+    fn task_for(&self, agent: &Arc<AgentSummary>, round: &Round<'_>) -> Option<CleanupTask> {
+        if agent.is_terminating {
+            return None;
+        }
+        if round.surplus.contains(&key(agent)) {
+            return Some(CleanupTask::Delete(Arc::clone(agent)));
+        }
+        let may_expire = !passes_on_revocations(agent, &round.predecessors, round.now);
+        if may_expire && is_expired(agent, round.retention, round.now) {
+            return Some(CleanupTask::Delete(Arc::clone(agent)));
+        }
+        if is_orphaned(agent, &round.gone_replicas) || self.has_outdated_status(agent) {
+            return Some(CleanupTask::UpdateStatus(Arc::clone(agent)));
+        }
+        if may_expire && self.is_pod_check_due(agent, round) {
+            return Some(CleanupTask::DeleteIfPodIsGone(Arc::clone(agent)));
+        }
+        None
+    }
+
+    /// Returns whether the leader owns the status, and something has changed that the status does not show.
+    fn has_outdated_status(&self, agent: &AgentSummary) -> bool {
+        if !is_disconnected(agent) {
+            return false;
+        }
+        let has_new_command = agent.requests.as_ref().is_some_and(|requests| requests.is_condition_outdated);
+        has_new_command || has_unapplied_decision(agent) || self.needs_matching.contains(&key(agent))
+    }
+
+    fn is_pod_check_due(&self, agent: &AgentSummary, round: &Round<'_>) -> bool {
+        expires_with_pod(agent, round.retention, round.now) && !self.next_pod_check.contains_key(&key(agent))
+    }
+
+    /// Stops matching the agents that have connected again, or whose objects are gone.
+    fn forget_connected_agents(&mut self, agents: &[Arc<AgentSummary>]) {
+        if self.needs_matching.is_empty() {
+            return;
+        }
+        let disconnected: BTreeSet<_> =
+            agents.iter().filter(|agent| is_disconnected(agent)).map(|agent| key(agent)).collect();
+        self.needs_matching.retain(|agent| disconnected.contains(agent));
     }
 
     /// Removes the tasks for objects that are skipped after a refused request.
@@ -196,8 +235,12 @@ impl CleanupPlanner {
 
 /// Returns whether a revocation of the agent's predecessor needs this object to find a certificate or a further agent.
 fn passes_on_revocations(agent: &AgentSummary, predecessors: &BTreeSet<InstanceUid>, now: Timestamp) -> bool {
+    if agent.predecessor.is_none() {
+        return false;
+    }
     let has_certificate = agent.certificate.as_ref().is_some_and(|certificate| now < certificate.not_after);
-    agent.predecessor.is_some() && (has_certificate || predecessors.contains(&agent.uid))
+    let has_successor = predecessors.contains(&agent.uid);
+    has_certificate || has_successor
 }
 
 /// Returns whether the object must be deleted now if the agent's pod is gone. Objects that are kept forever stay.
@@ -214,7 +257,7 @@ fn expires_with_pod(
 /// Returns whether a session has claimed the agent before and the agent is not connected now. The leader may then write
 /// its status.
 fn is_disconnected(agent: &AgentSummary) -> bool {
-    agent.connected.as_ref().is_some_and(|connected| connected.status != ConditionStatus::True)
+    agent.connected.as_ref().is_some_and(|connected| !connected.is_true())
 }
 
 /// Returns whether a user has made a decision about the agent that its status does not show yet.
@@ -230,7 +273,12 @@ fn has_unapplied_decision(agent: &AgentSummary) -> bool {
     }
 }
 
-fn owner(agent: &Arc<AgentSummary>) -> Option<HolderIdentity> {
+/// Returns whether the status says that the agent is connected to a replica that is gone.
+fn is_orphaned(agent: &AgentSummary, gone_replicas: &BTreeSet<HolderIdentity>) -> bool {
+    agent.is_connected() && owner(agent).is_some_and(|owner| gone_replicas.contains(&owner))
+}
+
+fn owner(agent: &AgentSummary) -> Option<HolderIdentity> {
     let connection = agent.connection.as_ref()?;
     Some(HolderIdentity::new(&connection.replica, &connection.incarnation))
 }

@@ -26,7 +26,7 @@ use opamp_operator_core::{
         plan::{AgentFleetPlan, ObservedFleetState, plan},
     },
     revisions::{
-        compile::{CompilationResult, FleetFault, compile},
+        compile::{CompilationResult, FleetFault, NamedInputs, compile},
         connection_settings::RevisionConnectionSettings,
         credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
         references::{NOT_SERVED, SourceKind, UnresolvedReference},
@@ -63,7 +63,8 @@ const NAME_TAKEN: &str = "it exists, but its content is not from the operator; d
 
 /// Runs the controller until the future is dropped.
 pub async fn run(context: &Arc<LeaderContext>) {
-    let (replica, store) = (&context.replica, Arc::new(context.fleets.store.clone()));
+    let replica = &context.replica;
+    let store = Arc::new(context.fleets.store.clone());
     replica.metrics.fleets.export(&store);
     let client_cas = WatchStream::new(replica.unusable_cas.clone()).map(drop);
     let issuers = WatchStream::new(replica.certificates.faults.subscribe()).map(drop);
@@ -82,7 +83,9 @@ fn update_members(context: Arc<LeaderContext>) -> impl Stream<Item = Vec<ObjectK
         context.comparisons.lock().retain(|fleet, _| members.contains_key(fleet));
         let rolling = context.fleets.store.find(|fleet| fleet.rollout_phase() == RolloutPhase::Progressing);
         let interval = if rolling.is_some() { ROLLOUT_MEMBERS_INTERVAL } else { MEMBERS_INTERVAL };
-        stream::iter([changed.cloned().collect()]).chain(stream::once(sleep(interval)).map(|()| Vec::new()))
+        // The stream waits after each pass, and the changes in the meantime cause only one further pass.
+        let pause = stream::once(sleep(interval)).map(|()| Vec::new());
+        stream::iter([changed.cloned().collect()]).chain(pause)
     })
 }
 
@@ -90,19 +93,12 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let mut inputs = InputSnapshot::new(&*fleet, &context.sources);
     let named = (context.named_inputs)(&fleet, &mut inputs);
     let offer = observe_offer(&fleet, &mut inputs, &context.replica);
-    let (spec, secrets, commit) = (fleet.spec.clone(), context.replica.policy.secrets, next_commit(&fleet, &named));
-    let account = context.replica.watch_client.budget().account(share_key(&inputs.object));
-    let compile = move |references: &_| within_budget(&account, || compile(&spec, &named, references, secrets));
-    let revision = if context.replica.policy.serves(&inputs.object.namespace) {
-        context.fleets.compute(&inputs, compile).await?
-    } else {
-        Arc::new(Err(vec![(FleetReason::NamespaceNotServed, NOT_SERVED.into())]))
-    };
-    if matches!(&*revision, Err(faults) if *faults == [over_budget()]) {
-        context.fleets.limit_lifetime(&inputs.object, STORAGE_RETRY);
-    }
+    let commit = next_commit(&fleet, &named);
+    let revision = compile_revision(&fleet, named, &inputs, &context).await?;
     let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
-    let (key, replica, now) = (&inputs.object, &context.replica, Timestamp::now());
+    let key = &inputs.object;
+    let replica = &context.replica;
+    let now = Timestamp::now();
     let members = context.members.load_full();
     let members = members.get(key).map_or(&[][..], Vec::as_slice);
     let affected = affected_agents(&fleet, &offer, members, &context).await?;
@@ -114,7 +110,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         members,
         affected: affected.as_deref(),
         leading_since: context.leading_since,
-        reached_object_limit: Some(replica.max_agents).filter(|limit| replica.agents.total() >= *limit),
+        reached_object_limit: (replica.agents.total() >= replica.max_agents).then_some(replica.max_agents),
         enrollment: &enrollment_faults(&fleet, &revision, &offer, &context),
         policy: &replica.policy,
     };
@@ -128,6 +124,28 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         return Ok(Action::requeue(delay.unwrap_or(RESYNC_INTERVAL).min(RESYNC_INTERVAL)));
     }
     finish(&fleet, apply(&fleet, plan, &context).await, &context)
+}
+
+/// Returns the revision that the inputs of a fleet result in, or their faults.
+async fn compile_revision(
+    fleet: &AgentFleet,
+    named: NamedInputs,
+    inputs: &InputSnapshot,
+    context: &LeaderContext,
+) -> Result<Arc<CompilationResult>, ReconcileError> {
+    if !context.replica.policy.serves(&inputs.object.namespace) {
+        return Ok(Arc::new(Err(vec![(FleetReason::NamespaceNotServed, NOT_SERVED.into())])));
+    }
+    let spec = fleet.spec.clone();
+    let secrets = context.replica.policy.secrets;
+    let account = context.replica.watch_client.budget().account(share_key(&inputs.object));
+    let compile = move |references: &_| within_budget(&account, || compile(&spec, &named, references, secrets));
+    let revision = context.fleets.compute(inputs, compile).await?;
+    // Memory may become free without any change of the inputs.
+    if matches!(&*revision, Err(faults) if *faults == [over_budget()]) {
+        context.fleets.limit_lifetime(&inputs.object, STORAGE_RETRY);
+    }
+    Ok(revision)
 }
 
 /// Compiles a revision if the namespace has memory for the result.
@@ -160,26 +178,38 @@ async fn affected_agents(
     context: &LeaderContext,
 ) -> Result<Option<Vec<AffectedAgent>>, ReconcileError> {
     let Some(mut comparison) = comparison(fleet, offer, context) else { return Ok(None) };
-    let (members, uid) = (members.to_vec(), fleet.uid().unwrap_or_default());
+    let members = members.to_vec();
+    let uid = fleet.uid().unwrap_or_default();
     let compare = move || {
         let deadline = Instant::now() + COMPARISON_SLICE;
         let is_complete = comparison.compare(&members, || Instant::now() < deadline);
-        (is_complete.then(|| comparison.affected(&members, &uid)), comparison)
+        let affected = if is_complete { Some(comparison.affected(&members, &uid)) } else { None };
+        (affected, comparison)
     };
     let (affected, comparison) = spawn_blocking(compare).await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)));
     context.comparisons.lock().insert(ObjectKey::of(fleet), comparison);
-    affected.map(Some).ok_or(ReconcileError::Postponed(Duration::ZERO))
+    if affected.is_none() {
+        return Err(ReconcileError::Postponed(Duration::ZERO));
+    }
+    Ok(affected)
 }
 
 /// Takes the comparison of the revisions in the status, with the results of previous reconciles.
 fn comparison(fleet: &AgentFleet, offer: &ObservedOffer, context: &LeaderContext) -> Option<RevisionComparison> {
-    let is_evaluated = matches!(fleet.rollout_phase(), RolloutPhase::Progressing | RolloutPhase::Halted);
+    // This also frees the results of a rollout that has ended.
     let known = context.comparisons.lock().remove(&ObjectKey::of(fleet));
-    let status = fleet.status.as_ref().filter(|_| offer.is_complete && is_evaluated)?;
-    let loaded = |hash: &Option<String>| offer.revisions.iter().find(|it| Some(it.hash().short()) == *hash).cloned();
-    let (current, update) = (loaded(&status.current_revision), loaded(&status.update_revision)?);
+    let is_evaluated = matches!(fleet.rollout_phase(), RolloutPhase::Progressing | RolloutPhase::Halted);
+    if !is_evaluated || !offer.is_complete {
+        return None;
+    }
+    let status = fleet.status.as_ref()?;
+    let current = status.current_revision.as_deref().and_then(|hash| offer.loaded(hash));
+    let update = offer.loaded(status.update_revision.as_deref()?)?;
     let new = RevisionComparison::new(current, update, context.replica.policy.secrets);
-    Some(known.filter(|known| known.has_same_revisions(&new)).unwrap_or(new))
+    match known {
+        Some(known) if known.has_same_revisions(&new) => Some(known),
+        Some(_) | None => Some(new),
+    }
 }
 
 /// What a fleet offers now.
@@ -192,19 +222,29 @@ struct ObservedOffer {
     credentials_version: Option<String>,
 }
 
+impl ObservedOffer {
+    /// Returns the revision with this short hash, if this replica has loaded it.
+    fn loaded(&self, hash: &str) -> Option<Arc<LoadedRevision>> {
+        self.revisions.iter().find(|revision| revision.hash().short() == hash).cloned()
+    }
+}
+
 /// Tracks the Secrets of the offered revisions and of their credentials. Credentials rotate even if the fleet's inputs
 /// no longer refer to them.
 fn observe_offer(fleet: &AgentFleet, inputs: &mut InputSnapshot, replica: &Context) -> ObservedOffer {
-    let (fleets, uid) = (replica.fleet_cache.load(), fleet.uid().unwrap_or_default());
+    let fleets = replica.fleet_cache.load();
+    let uid = fleet.uid().unwrap_or_default();
     let entry = fleets.fleet(&inputs.object.namespace, &inputs.object.name);
     let revisions: Vec<_> = entry.iter().flat_map(|entry| entry.revisions()).cloned().collect();
-    for reference in revisions.iter().flat_map(|it| it.without_files().references()) {
+    for reference in revisions.iter().flat_map(|revision| revision.without_files().references()) {
         inputs.track(reference.kind, &reference.name);
     }
     let mut is_complete = true;
     for hash in RevisionReferences::of(fleet.status.as_ref()).distinct() {
         inputs.track(SourceKind::Secret, &revision_secret_name(&uid, hash));
-        is_complete &= revisions.iter().any(|revision| revision.hash().short() == *hash);
+        if !revisions.iter().any(|revision| revision.hash().short() == *hash) {
+            is_complete = false;
+        }
     }
     let credentials_version = inputs.track(SourceKind::Secret, &credentials_secret_name(&uid));
     ObservedOffer { revisions, is_complete, credentials_version }
@@ -220,9 +260,12 @@ fn stored_revisions(
 ) -> BTreeMap<String, String> {
     let name = |hash: &str| revision_secret_name(&fleet.uid().unwrap_or_default(), hash);
     let mut stored = context.sources.secret_versions(&fleet.namespace().unwrap_or_default(), &name(""));
-    let target = revision.as_ref().ok().map(|compiled| compiled.revision.hash());
-    if let Some(hash) = target.filter(|hash| offer.revisions.iter().all(|loaded| loaded.hash() != *hash)) {
-        stored.remove(&name(&hash.short()));
+    if let Ok(compiled) = revision {
+        let hash = compiled.revision.hash();
+        let is_loaded = offer.revisions.iter().any(|loaded| loaded.hash() == hash);
+        if !is_loaded {
+            stored.remove(&name(&hash.short()));
+        }
     }
     stored
 }
@@ -234,9 +277,14 @@ async fn plan_credentials(
     inputs: &InputSnapshot,
 ) -> Result<CredentialsPlan, RequestError> {
     let target = revision.as_ref().ok().map(|compiled| &compiled.without_files);
-    let served: &Vec<_> = &offer.revisions.iter().map(|it| it.without_files()).collect();
-    let references = served.iter().copied().chain(target).flat_map(Revision::references).collect();
-    let (uid, found) = (fleet.uid().unwrap_or_default(), &inputs.resolve(&references).await?);
+    let served: &Vec<_> = &offer.revisions.iter().map(|loaded| loaded.without_files()).collect();
+    let mut revisions = served.clone();
+    if let Some(target) = target {
+        revisions.push(target);
+    }
+    let references = revisions.into_iter().flat_map(Revision::references).collect();
+    let found = &inputs.resolve(&references).await?;
+    let uid = fleet.uid().unwrap_or_default();
     let stored = &match inputs.content(SourceKind::Secret, &credentials_secret_name(&uid)).await? {
         Ok(content) if content.secret_type.as_deref() == Some(CREDENTIALS_TYPE) => StoredCredentials::Known {
             version: offer.credentials_version.clone().unwrap_or_default(),
@@ -265,19 +313,36 @@ fn enrollment_faults(
     offer: &ObservedOffer,
     context: &LeaderContext,
 ) -> Vec<(FleetReason, String)> {
-    let (key, target) = (ObjectKey::of(fleet), revision.iter().filter_map(|it| it.without_files.opamp.as_ref()));
-    let mut settings = offer.revisions.iter().filter_map(|it| it.settings()).map(AsRef::as_ref).chain(target);
-    let needs_issuer = settings.any(RevisionConnectionSettings::issues_certificates);
-    let issuer = issuer_fault(&key, &context.replica.certificates.faults.borrow()).filter(|_| needs_issuer);
-    let client_ca = client_ca_fault(&key, fleet, &context.replica.unusable_cas.borrow());
-    let client_ca = client_ca.map(|why| (FleetReason::ClientCaNotUsable, why));
-    let memory = context.replica.fleet_cache.is_over_budget(&key).then(over_budget);
-    client_ca.into_iter().chain(issuer.map(|why| (FleetReason::IssuerNotUsable, why))).chain(memory).collect()
+    let key = ObjectKey::of(fleet);
+    let mut faults = Vec::new();
+    if let Some(why) = client_ca_fault(&key, fleet, &context.replica.unusable_cas.borrow()) {
+        faults.push((FleetReason::ClientCaNotUsable, why));
+    }
+    if needs_issuer(revision, offer)
+        && let Some(why) = issuer_fault(&key, &context.replica.certificates.faults.borrow())
+    {
+        faults.push((FleetReason::IssuerNotUsable, why));
+    }
+    if context.replica.fleet_cache.is_over_budget(&key) {
+        faults.push(over_budget());
+    }
+    faults
+}
+
+/// Returns whether an offered revision or the next one gives certificates to agents.
+fn needs_issuer(next: &CompilationResult, offer: &ObservedOffer) -> bool {
+    let mut offered = offer.revisions.iter().filter_map(|loaded| loaded.settings());
+    if offered.any(|settings| settings.issues_certificates()) {
+        return true;
+    }
+    let Ok(compiled) = next else { return false };
+    compiled.without_files.opamp.as_ref().is_some_and(RevisionConnectionSettings::issues_certificates)
 }
 
 async fn apply(fleet: &AgentFleet, plan: AgentFleetPlan, context: &LeaderContext) -> Result<(), ReconcileError> {
     let AgentFleetPlan { credentials, create, status, obsolete } = plan;
-    let (Context { client, requests, .. }, key) = (&*context.replica, ObjectKey::of(fleet));
+    let Context { client, requests, .. } = &*context.replica;
+    let key = ObjectKey::of(fleet);
     // The credentials that a revision refers to must exist before the revision is offered.
     match credentials {
         CredentialsSecretChange::Nothing => {}
@@ -322,7 +387,8 @@ async fn store_secret(secret: &Secret, context: &LeaderContext) -> Result<(), Re
     let has_content = match result {
         // A revision is named after its content, but any client can create a Secret with this name.
         Err(RequestError::AlreadyExists) if secret.immutable == Some(true) => {
-            let hash = |secret: &Secret| off_runtime(|| canonical_form(secret).ok().map(|it| RevisionHash::of(&it)));
+            let hash =
+                |secret: &Secret| off_runtime(|| canonical_form(secret).ok().map(|form| RevisionHash::of(&form)));
             requests.send_after_pause(secrets.get(&name)).await.map(|found| hash(&found) == hash(secret))
         }
         written => written.map(|_| true),
