@@ -149,7 +149,8 @@ impl Authenticator {
     /// agent presents the token again.
     #[must_use]
     pub fn is_valid(&self, principal: &Principal, now: Timestamp) -> bool {
-        let (identity, credentials) = (&principal.identity, self.credentials.load());
+        let identity = &principal.identity;
+        let credentials = self.credentials.load();
         match (&principal.proof, identity) {
             // `principal.expires` may be outdated: the Secret defines the expiry and may have changed.
             (Proof::Secret { digest, .. }, _) => credentials.secrets.contains(*digest, identity, now),
@@ -326,7 +327,8 @@ impl Authenticator {
         if !self.credentials.load().secrets.has_user(&user) {
             return true;
         }
-        let (source, mut failures) = (FailureSource::user(remote, user), self.failures.lock());
+        let source = FailureSource::user(remote, user);
+        let mut failures = self.failures.lock();
         if failures.retry_after(&source, now).is_some() {
             return false;
         }

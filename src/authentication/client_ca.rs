@@ -136,7 +136,8 @@ impl ClientCas {
                 Err(_) => {}
             }
         };
-        let (namespace, fleet) = (fleet.namespace.clone(), fleet.name.clone());
+        let namespace = fleet.namespace.clone();
+        let fleet = fleet.name.clone();
         if candidates.any(|ca| ca.owned_since == *owned_since && ca.fleet.namespace != namespace && verify(ca).is_ok())
         {
             return Err(ClientCertificateError::Ambiguous);

@@ -64,8 +64,10 @@ impl Authenticator {
         let mut tokens = watches.watch_scope::<Secret>(&scope, &tokens, Kept::Summary).ready_chunks(MAX_EVENT_BATCH);
         let mut passwords =
             watches.watch_scope::<Secret>(&scope, &passwords, Kept::Summary).ready_chunks(MAX_EVENT_BATCH);
-        let (mut fleets, mut synced) = (self.fleet_cache.generation(), self.fleet_cache.synced());
-        let (mut trust, mut sweep) = (self.trust.subscribe_to_changes(), interval(AUDIT_SWEEP_INTERVAL));
+        let mut fleets = self.fleet_cache.generation();
+        let mut synced = self.fleet_cache.synced();
+        let mut trust = self.trust.subscribe_to_changes();
+        let mut sweep = interval(AUDIT_SWEEP_INTERVAL);
         let mut secrets = WatchedSecrets {
             tokens: ObjectCache::new(scope.parts()),
             passwords: ObjectCache::new(scope.parts()),
@@ -111,7 +113,8 @@ impl WatchedSecrets {
         authenticator.metrics.set_credentials(Method::EnrollmentToken, tokens.len());
         authenticator.metrics.set_credentials(Method::Basic, passwords.len());
         authenticator.metrics.set_credentials(Method::ClientCertificate, cas.len());
-        let (secrets, authorities) = (StaticCredentials::new(tokens.into_iter().chain(passwords)), ClientCas::new(cas));
+        let secrets = StaticCredentials::new(tokens.into_iter().chain(passwords));
+        let authorities = ClientCas::new(cas);
         let logged = std::mem::replace(&mut self.conflicts, secrets.conflicts().collect());
         for identities in self.conflicts.difference(&logged) {
             tracing::warn!(

@@ -324,7 +324,8 @@ pub(super) mod tests {
 
     #[test]
     fn rejects_tokens_that_are_not_service_account_tokens() {
-        let (header, account) = (json!({"alg": "RS256"}), "system:serviceaccount:shop:collector");
+        let header = json!({"alg": "RS256"});
+        let account = "system:serviceaccount:shop:collector";
         let of_user = |sub: &str| json!({"sub": sub, "aud": ["opamp.dev"], "exp": 100});
         for (case, payload, expected) in [
             ("no exp", json!({"sub": account, "aud": ["opamp.dev"]}), AuthenticationError::Malformed),
@@ -363,7 +364,8 @@ pub(super) mod tests {
     #[test]
     fn token_review_must_return_a_service_account_and_a_valid_audience() {
         use AuthenticationError::{NotServiceAccount, ReviewRefused, WrongAudience};
-        let (account, audiences) = ("system:serviceaccount:shop:collector", ["opamp.dev/telemetry"]);
+        let account = "system:serviceaccount:shop:collector";
+        let audiences = ["opamp.dev/telemetry"];
         let claims = Claims {
             account: Identity::Anonymous,
             audiences: ["opamp.dev", "opamp.dev/telemetry"].map(str::to_owned).into(),

@@ -26,7 +26,9 @@ impl AgentName {
     pub fn parse(uri: &str) -> Option<Self> {
         let mut parts = uri.strip_prefix(SCHEME)?.split('/');
         let mut part = || parts.next().filter(|part| is_name_segment(part)).map(str::to_owned);
-        let (cluster, namespace, fleet) = (part()?, part()?, part()?);
+        let cluster = part()?;
+        let namespace = part()?;
+        let fleet = part()?;
         let uid = InstanceUid::from_name(&part()?)?;
         let name = Self { cluster, namespace, fleet, uid };
         (name.to_string() == uri).then_some(name)

@@ -91,7 +91,8 @@ impl CertificateCache {
     /// Removes a Secret that this replica has deleted, without waiting for the watch.
     pub fn apply_deletion(&self, key: &ObjectKey) {
         let mut secret = Secret::default();
-        (secret.metadata.namespace, secret.metadata.name) = (Some(key.namespace.clone()), Some(key.name.clone()));
+        secret.metadata.namespace = Some(key.namespace.clone());
+        secret.metadata.name = Some(key.name.clone());
         self.apply_event(&None, Event::Delete(secret));
     }
 

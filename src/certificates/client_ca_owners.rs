@@ -24,7 +24,8 @@ impl ClientCaOwners {
     /// Returns since when a namespace has owned a CA, or why it cannot use the CA. The time is [`Timestamp::MAX`] until
     /// the leader has recorded an owner.
     pub fn owned_since(&self, ca: KeyId, namespace: &str) -> Result<Timestamp, String> {
-        let (prefix, suffix) = (format!("{ca}."), format!(".{namespace}"));
+        let prefix = format!("{ca}.");
+        let suffix = format!(".{namespace}");
         if let Some(since) = self.0.get(&format!("{ca}.{namespace}")) {
             Ok(since.parse().unwrap_or(Timestamp::MAX))
         } else if self.0.keys().any(|entry| entry.starts_with(&prefix)) {

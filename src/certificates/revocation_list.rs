@@ -94,7 +94,8 @@ impl Revocations {
             *self.namespaces.entry(holder.namespace()).or_default() += 1;
         }
         let entry = self.entries.entry((issuer, revocation.serial.clone())).or_insert(revocation);
-        (entry.at, entry.not_after) = (entry.at.max(at), entry.not_after.max(not_after));
+        entry.at = entry.at.max(at);
+        entry.not_after = entry.not_after.max(not_after);
         self.holders.entry(holder).and_modify(|last| *last = at.max(*last)).or_insert(at);
     }
 
@@ -139,7 +140,8 @@ impl Revocations {
             for StoredEntry(serial, not_after, at, holder) in entries {
                 let holder = HolderId(STANDARD_NO_PAD.decode(holder).ok()?.try_into().ok()?);
                 let serial = Serial::from_der(&STANDARD_NO_PAD.decode(serial).ok()?)?;
-                let (at, not_after) = (Timestamp::from_second(at).ok()?, Timestamp::from_second(not_after).ok()?);
+                let at = Timestamp::from_second(at).ok()?;
+                let not_after = Timestamp::from_second(not_after).ok()?;
                 list.revoke(Revocation { issuer, serial, holder, at, not_after });
             }
         }
@@ -150,7 +152,8 @@ impl Revocations {
     pub fn to_text(&self) -> String {
         let mut stored: BTreeMap<String, Vec<StoredEntry>> = BTreeMap::new();
         for Revocation { issuer, serial, holder, at, not_after } in self.entries.values() {
-            let (serial, holder) = (STANDARD_NO_PAD.encode(serial.as_bytes()), STANDARD_NO_PAD.encode(holder.0));
+            let serial = STANDARD_NO_PAD.encode(serial.as_bytes());
+            let holder = STANDARD_NO_PAD.encode(holder.0);
             let entry = StoredEntry(serial, not_after.as_second(), at.as_second(), holder);
             stored.entry(issuer.to_string()).or_default().push(entry);
         }

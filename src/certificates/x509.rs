@@ -60,8 +60,10 @@ impl CertificateFields {
     }
 
     fn of(certificate: &X509Certificate<'_>) -> Option<Self> {
-        let (validity, names) = (certificate.validity(), certificate.subject_alternative_name().ok()?);
-        let (constraints, usage) = (certificate.basic_constraints().ok()?, certificate.key_usage().ok()?);
+        let validity = certificate.validity();
+        let names = certificate.subject_alternative_name().ok()?;
+        let constraints = certificate.basic_constraints().ok()?;
+        let usage = certificate.key_usage().ok()?;
         let is_authority = constraints.is_some_and(|constraints| constraints.value.ca);
         let may_certify = usage.is_none_or(|usage| usage.value.key_cert_sign());
         let uri = |name: &GeneralName<'_>| match name {

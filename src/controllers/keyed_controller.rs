@@ -25,7 +25,9 @@ where
     let (requeue, requeued) = mpsc::unbounded();
     let triggers = triggers.map(|message| ScheduleRequest { message, run_at: Instant::now() });
     let mut due = pin!(scheduler(stream::select(triggers, requeued)));
-    let (mut reconciles, mut running, mut triggered_again) = (FuturesUnordered::new(), HashSet::new(), HashSet::new());
+    let mut reconciles = FuturesUnordered::new();
+    let mut running = HashSet::new();
+    let mut triggered_again = HashSet::new();
     loop {
         tokio::select! {
             biased;

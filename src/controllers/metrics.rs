@@ -60,7 +60,8 @@ impl FleetStatusMetrics {
         samples: fn(&AgentFleetStatus) -> FleetSamples<'_>,
     ) -> fmt::Result {
         for fleet in self.0.lock().upgrade().iter().flat_map(|store| store.state()) {
-            let (namespace, name) = (fleet.namespace().unwrap_or_default(), fleet.name_any());
+            let namespace = fleet.namespace().unwrap_or_default();
+            let name = fleet.name_any();
             for (label, value) in fleet.status.iter().flat_map(samples) {
                 let labels: Vec<_> = [("namespace", &*namespace), ("fleet", &*name)].into_iter().chain(label).collect();
                 family.encode_family(&labels)?.encode_gauge(&value)?;
@@ -72,7 +73,8 @@ impl FleetStatusMetrics {
 
 impl Collector for FleetStatusMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (help, gauge) = ("Members of a fleet, by state", MetricType::Gauge);
+        let help = "Members of a fleet, by state";
+        let gauge = MetricType::Gauge;
         self.encode_family(encoder.encode_descriptor("fleet_agents", help, None, gauge)?, members)?;
         let help = "Whether a fleet is ready, with the reason";
         self.encode_family(encoder.encode_descriptor("fleet_ready", help, None, gauge)?, ready)?;

@@ -25,7 +25,8 @@ const EVENT_CAPACITY: usize = 300;
 
 /// Publishes Events until the future is dropped.
 pub(super) async fn run(context: &Context) {
-    let (changes, mut reported) = (BroadcastStream::new(context.agents.changes()), ReportedRefusals::default());
+    let changes = BroadcastStream::new(context.agents.changes());
+    let mut reported = ReportedRefusals::default();
     // The previous leader has reported these.
     context.agents.all().iter().for_each(|agent| drop(reported.record(agent)));
     let (sender, mut waiting) = mpsc::channel(EVENT_CAPACITY);
@@ -56,7 +57,9 @@ impl ReportedRefusals {
     /// Returns the pod and the Event if the agent has a new refusal.
     fn record(&mut self, agent: &AgentSummary) -> Option<(ObjectReference, Transition)> {
         let OfferProgress::Refused(refusal) = &agent.progress else { return None };
-        let (pod, revision, fleet) = (agent.pod()?, agent.revision.as_ref()?, agent.fleet.as_ref()?);
+        let pod = agent.pod()?;
+        let revision = agent.revision.as_ref()?;
+        let fleet = agent.fleet.as_ref()?;
         let key = (pod.uid.clone(), Arc::clone(&revision.hash), revision.rollout_epoch);
         if self.0.insert(agent.uid, key.clone()) == Some(key) {
             return None;
@@ -70,7 +73,8 @@ impl ReportedRefusals {
             uid: Some(pod.uid.clone()),
             ..ObjectReference::default()
         };
-        let (AgentSummary { uid, namespace, .. }, why) = (agent, refusal.message.replace(char::is_control, " "));
+        let AgentSummary { uid, namespace, .. } = agent;
+        let why = refusal.message.replace(char::is_control, " ");
         let note = format!("agent {uid} cannot run revision {} of fleet {namespace}/{fleet}: {why}", revision.hash);
         Some((reference, Transition { severity: Severity::Warning, reason: refusal.reason, note }))
     }

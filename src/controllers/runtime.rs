@@ -105,18 +105,23 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         reconcile: impl Fn(Arc<K>, Arc<C>) -> F + Clone + Send + 'static,
         context: &Arc<C>,
     ) {
-        let (states, store) = (Arc::clone(&self.states), self.store.clone());
+        let states = Arc::clone(&self.states);
+        let store = self.store.clone();
         let affected = BroadcastStream::new(self.changes.subscribe()).map(move |changed| {
             // The controller has missed changes, and one of them may be a new object.
             let Ok(changed) = changed else { return store.state().iter().map(|it| ObjectKey::of(&**it)).collect() };
-            let (states, tracks) = (states.lock(), |inputs: &&InputSnapshot| inputs.tracked.contains_key(&changed));
+            let states = states.lock();
+            let tracks = |inputs: &&InputSnapshot| inputs.tracked.contains_key(&changed);
             let readers = states.values().filter_map(|state| state.inputs.as_ref()).filter(tracks);
             let itself = (changed.0 == K::kind(&())).then_some(&changed.1);
             readers.map(|inputs| &inputs.object).chain(itself).cloned().collect()
         });
-        let (turns, store) = (FairQueue::new(TURNS), self.store.clone());
+        let turns = FairQueue::new(TURNS);
+        let store = self.store.clone();
         let in_turn = move |object: Arc<K>, context| {
-            let (turns, store, reconcile) = (turns.clone(), store.clone(), reconcile.clone());
+            let turns = turns.clone();
+            let store = store.clone();
+            let reconcile = reconcile.clone();
             async move {
                 let key = ObjectKey::of(&*object);
                 let _turn = turns.turn(share_key(&key)).await;
@@ -153,7 +158,8 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
 
     /// Records the inputs of a reconcile. Returns how long it must wait.
     fn debounce(&self, inputs: &InputSnapshot) -> Option<Duration> {
-        let (mut state, now) = (self.state(&inputs.object), Instant::now());
+        let mut state = self.state(&inputs.object);
+        let now = Instant::now();
         if state.inputs.replace(inputs.clone()).is_none_or(|previous| previous.versions != inputs.versions) {
             state.debounce.record_change(now);
             state.result = None;
@@ -222,7 +228,8 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     }
 
     fn state(&self, object: &ObjectKey) -> MappedMutexGuard<'_, ReconcileState<R>> {
-        let (debounce, retry_delay) = (Debounce::default(), Duration::ZERO);
+        let debounce = Debounce::default();
+        let retry_delay = Duration::ZERO;
         let new =
             ReconcileState { inputs: None, result: None, reported: None, debounce, next_write: None, retry_delay };
         MutexGuard::map(self.states.lock(), |states| states.entry(object.clone()).or_insert(new))
@@ -245,7 +252,8 @@ impl<R: Send + Sync + 'static> ReconciledObjects<AgentFleet, R> {
     pub fn mark_reported(&self, fleet: &AgentFleet) {
         let mut state = self.state(&ObjectKey::of(fleet));
         let Some((inputs, (result, _))) = state.inputs.as_ref().zip(state.result.clone()) else { return };
-        let (version, inputs) = (fleet.resource_version(), inputs.versions.clone());
+        let version = fleet.resource_version();
+        let inputs = inputs.versions.clone();
         if state.reported.as_ref().is_none_or(|(reported, used, _)| *reported != version || *used != inputs) {
             // This cannot fail, because the controller of fleets is a receiver.
             let _ = self.changes.send((AgentFleet::kind(&()).into(), ObjectKey::of(fleet)));

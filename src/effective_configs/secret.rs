@@ -66,7 +66,8 @@ impl RedactedConfig {
         if size > MAX_BYTES || text.files.len() > MAX_FILES || names > MAX_NAMES {
             return Err(NotStored::TooLarge);
         }
-        let (mut files, mut size) = (BTreeMap::new(), 0);
+        let mut files = BTreeMap::new();
+        let mut size = 0;
         for (name, file) in &text.files {
             let body = std::str::from_utf8(&file.body).map_err(|_| NotStored::NotYaml)?;
             let body = redact(body, secrets, MAX_REDACTED - size)?;

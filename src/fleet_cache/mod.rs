@@ -83,9 +83,11 @@ impl FleetCache {
     fn new(policy: Policy) -> (Arc<Self>, mpsc::Receiver<ObjectKey>) {
         let (refresh_requests, receiver) = mpsc::channel(MAX_REFRESH_REQUESTS);
         let snapshot = ArcSwap::from_pointee(FleetSnapshot::new(Vec::new(), policy.clone(), 0));
-        let (generation, synced) = (watch::Sender::new(0), watch::Sender::new(false));
+        let generation = watch::Sender::new(0);
+        let synced = watch::Sender::new(false);
         let objects = watch::Sender::default();
-        let (over_budget, heavy_work) = (Mutex::default(), FairQueue::new(Concurrency::HEAVY));
+        let over_budget = Mutex::default();
+        let heavy_work = FairQueue::new(Concurrency::HEAVY);
         (
             Arc::new(Self { snapshot, objects, policy, generation, synced, refresh_requests, over_budget, heavy_work }),
             receiver,
@@ -279,7 +281,8 @@ impl FleetWatcher {
     /// Reads a revision. Waits first if a previous attempt failed.
     fn read(&self, key: RevisionKey) -> impl Future<Output = (RevisionKey, ReadResult)> + Send + use<> {
         let secrets = Api::<Secret>::namespaced(self.watches.client().clone(), &key.fleet.namespace);
-        let (reads, loads) = (self.read_turns.clone(), self.handle.heavy_work.clone());
+        let reads = self.read_turns.clone();
+        let loads = self.handle.heavy_work.clone();
         let account = self.watches.budget().account(ShareKey::of("revisions", Some(&key.fleet.namespace)));
         let mut delay = self.failures.get(&key).map_or(Duration::ZERO, |failures| retry_delay(*failures));
         if self.handle.over_budget.lock().contains(&key) {
@@ -296,7 +299,8 @@ impl FleetWatcher {
     /// Processes the result of a read. A failed read is repeated while the revision is missing.
     fn finish_read(&mut self, key: &RevisionKey, result: ReadResult) {
         self.reading.remove(key);
-        let (namespace, fleet) = (key.fleet.namespace.as_str(), key.fleet.name.as_str());
+        let namespace = key.fleet.namespace.as_str();
+        let fleet = key.fleet.name.as_str();
         match result.and_then(|revision| Ok(self.store.insert_revision(key, revision)?)) {
             Ok(()) => tracing::info!(namespace, fleet, revision = key.short_hash, "revision loaded"),
             Err(error) => {
@@ -342,7 +346,8 @@ async fn read_revision(
     loads: &FairQueue,
 ) -> ReadResult {
     let secret = timeout(READ_TIMEOUT, secrets.get(&key.secret_name())).await.map_err(|_| RequestError::NoAnswer)?;
-    let (secret, short_hash) = (secret.map_err(RequestError::from)?, key.short_hash.clone());
+    let secret = secret.map_err(RequestError::from)?;
+    let short_hash = key.short_hash.clone();
     let _turn = loads.turn(account.key()).await;
     // A large revision would block the sessions that run on this thread.
     let load = spawn_blocking(move || load_revision(&secret, &short_hash, &account));

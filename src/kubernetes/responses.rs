@@ -41,7 +41,8 @@ pub fn pruning(client: Client) -> Client {
     let namespace = client.default_namespace().to_owned();
     let page_objects = Arc::new(AtomicUsize::new(usize::MAX));
     let send = move |request: Request<Body>| {
-        let (client, page_objects) = (client.clone(), Arc::clone(&page_objects));
+        let client = client.clone();
+        let page_objects = Arc::clone(&page_objects);
         async move {
             // kube reports the errors of the inner client unchanged.
             send(&client, request, &page_objects).await.map_err(|error| match error.downcast() {

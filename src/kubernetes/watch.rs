@@ -135,7 +135,8 @@ impl WatchClient {
         let client = self.ages.track(&K::plural(&()), pruning(self.unpruned.clone()));
         let api: Api<RawObject<K>> = api_for(client, part);
         let decoder = Arc::new(Mutex::new(ObjectDecoder::new(kept, self.budget.clone())));
-        let (checked, gauge) = (Arc::clone(&decoder), Arc::new(GaugeShare::new(&self.unreadable)));
+        let checked = Arc::clone(&decoder);
+        let gauge = Arc::new(GaugeShare::new(&self.unreadable));
         let from_new_list = move || {
             let list_again = wait_for_room(Arc::clone(&checked), Arc::clone(&gauge));
             log_outages(api.clone(), config.clone()).take_until(list_again)
@@ -218,7 +219,8 @@ pub fn map_event<A, B>(event: Event<A>, convert: impl FnOnce(A) -> B) -> Event<B
 
 /// Runs kube's watcher. The log has one line when an outage begins and one when it ends, not one for each retry.
 fn log_outages<K: Watchable>(api: Api<K>, config: watcher::Config) -> impl Stream<Item = Option<Event<K>>> {
-    let (path, mut failed_at) = (api.resource_url().to_owned(), None);
+    let path = api.resource_url().to_owned();
+    let mut failed_at = None;
     #[expect(clippy::disallowed_methods, reason = "the objects are raw, so none can fail to decode")]
     let events = watcher(api, config).backoff(WatchBackoff);
     events.map(move |event| {

@@ -42,7 +42,8 @@ impl WatchAges {
         self.watches.lock().retain(|watch| watch.strong_count() > 0);
         self.watches.lock().push(Arc::downgrade(&age));
         let send = move |request: Request<Body>| {
-            let (client, age) = (client.clone(), Arc::clone(&age));
+            let client = client.clone();
+            let age = Arc::clone(&age);
             async move {
                 let is_watch = request.uri().query().unwrap_or_default().split('&').any(|pair| pair == "watch=true");
                 let response = client.send(request).await?;

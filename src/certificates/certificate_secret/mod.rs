@@ -208,7 +208,8 @@ impl AgentCertificate {
         let agent = agent.ok_or(CertificateSecretError::Label(AGENT_LABEL))?;
         let fleet = secret.labels().get(FLEET_LABEL).filter(|name| is_name_segment(name)).cloned();
         let values = CertificateSecretValues { secret, agent };
-        let (request, private_key) = (values.request()?, values.private_key()?);
+        let request = values.request()?;
+        let private_key = values.private_key()?;
         if request.is_none() && private_key.is_none() {
             return Err(CertificateSecretError::Empty);
         }
@@ -278,7 +279,8 @@ impl AgentCertificate {
 
     /// Returns what the agent waits for if cert-manager must sign: who must act, on which object, and how.
     pub fn waiting_message(&self, settings: &CertificateSettings) -> Option<String> {
-        let (name, namespace) = (self.request_name(settings.issuer_ref.as_ref()?), &self.key.namespace);
+        let name = self.request_name(settings.issuer_ref.as_ref()?);
+        let namespace = &self.key.namespace;
         Some(format!(
             "waiting for cert-manager to sign the CertificateRequest {name}; if nothing approves it automatically, an \
              approver must run: cmctl approve {name} --namespace {namespace}"
@@ -412,6 +414,7 @@ fn previous_pem(bundle: &IssuedCertificateBundle) -> String {
 }
 
 fn issued_annotations(issued: &Issued, signer: Signer) -> [(&'static str, String); 3] {
-    let (serial, not_after) = (issued.serial.to_string(), issued.not_after.to_string());
+    let serial = issued.serial.to_string();
+    let not_after = issued.not_after.to_string();
     [(SERIAL_ANNOTATION, serial), (NOT_AFTER_ANNOTATION, not_after), (ISSUER_ANNOTATION, signer.label().into())]
 }

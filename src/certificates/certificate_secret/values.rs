@@ -95,7 +95,8 @@ impl<'a> CertificateSecretValues<'a> {
                 )
             })
             .transpose()?;
-        let (chain, ca) = (write_certificates(&chain).into(), write_certificates(&ca).into());
+        let chain = write_certificates(&chain).into();
+        let ca = write_certificates(&ca).into();
         Ok(Some(IssuedCertificateBundle { chain, ca, certificate, previous }))
     }
 

@@ -58,7 +58,8 @@ pub(super) fn generate_key(
     ca: &SigningCa,
     now: Timestamp,
 ) -> Result<Secret, AuthorityError> {
-    let ((key, pair), name) = (PrivateKey::generate()?, holder.agent_name(&ca.trusted.cluster));
+    let (key, pair) = PrivateKey::generate()?;
+    let name = holder.agent_name(&ca.trusted.cluster);
     if settings.issuer_ref.is_some() {
         return Ok(holder.external_request_secret(&key, &CertificateRequest::make(&name, &pair)?));
     }

@@ -100,7 +100,8 @@ impl CertManager<'_> {
         duration: Duration,
         ca: &SigningCa,
     ) -> Option<Value> {
-        let (fleet, now) = (ObjectKey::new(&secret.key.namespace, &secret.fleet), Timestamp::now());
+        let fleet = ObjectKey::new(&secret.key.namespace, &secret.fleet);
+        let now = Timestamp::now();
         if self.context.faults.borrow().fleets.get(&fleet).is_some_and(|why| why == NOT_INSTALLED) {
             return None;
         }
@@ -138,7 +139,8 @@ impl CertManager<'_> {
 
     /// Deletes the request after its answer was stored. Otherwise, each renewal would leave one behind.
     pub(super) async fn delete_request(&self, secret: &AgentCertificate, issuer: &IssuerReference) {
-        let (api, name) = (self.api(secret), secret.request_name(issuer));
+        let api = self.api(secret);
+        let name = secret.request_name(issuer);
         if let Err(error) = unless_outdated(self.requests.write(api.delete(&name, &DeleteParams::default())).await) {
             tracing::warn!(
                 namespace = secret.key.namespace,

@@ -109,7 +109,8 @@ fn issuing_fleets(fleets: &FleetSnapshot) -> Vec<(String, bool, CertificateSetti
 }
 
 fn all_agents(context: &CertificateContext) -> BTreeSet<NamespacedAgent> {
-    let (objects, secrets) = (context.agents.all(), context.certificates.all());
+    let objects = context.agents.all();
+    let secrets = context.certificates.all();
     in_all_namespaces(objects.iter().map(|it| it.uid).chain(secrets.iter().map(|it| it.agent)), context)
 }
 

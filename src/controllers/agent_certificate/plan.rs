@@ -113,7 +113,9 @@ impl CertificatePlanner<'_> {
             None => csr_deadline(agent, secrets, fleet).is_some_and(|deadline| self.is_due(deadline)),
         };
         if needs_key {
-            let (agent, namespace, fleet) = (agent.uid, fleet.namespace.clone(), fleet.name.clone());
+            let agent = agent.uid;
+            let namespace = fleet.namespace.clone();
+            let fleet = fleet.name.clone();
             let holder = CertificateHolder { agent, namespace, fleet };
             self.plan.steps.push(CertificateStep::GenerateKey(holder, settings.clone()));
         }

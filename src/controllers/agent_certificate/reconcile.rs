@@ -72,10 +72,12 @@ pub(in crate::controllers) async fn run(context: &CertificateContext) {
     };
     let plan_revocation = |observed: &ObservedCertificates, ca: Option<&SigningCa>, now| {
         let Some(ca) = ca else { return plan_without_ca(observed) };
-        let (trust, empty) = (context.trust.snapshot(), Revocations::default());
+        let trust = context.trust.snapshot();
+        let empty = Revocations::default();
         RevocationPlanner { list: trust.revocations().map_or(&empty, |it| &it.revocations), ca, now }.plan(observed)
     };
-    let (issuer, revoker) = (CertificateReconciler::new(context), CertificateReconciler::new(context));
+    let issuer = CertificateReconciler::new(context);
+    let revoker = CertificateReconciler::new(context);
     tokio::join!(
         keyed_controller::run(triggers(context), |agent| issuer.reconcile(agent, &plan_issuance)),
         keyed_controller::run(triggers(context), |agent| revoker.reconcile(agent, &plan_revocation)),
@@ -115,7 +117,8 @@ impl<'a> CertificateReconciler<'a> {
         plan: impl Fn(&ObservedCertificates, Option<&SigningCa>, Timestamp) -> CertificatePlan,
     ) -> Option<Duration> {
         let current_ca = || self.context.ca.borrow().clone();
-        let (observed, now) = (ObservedCertificates::read(&agent, self.context), Timestamp::now());
+        let observed = ObservedCertificates::read(&agent, self.context);
+        let now = Timestamp::now();
         let CertificatePlan { steps, look_again } = plan(&observed, current_ca().as_deref(), now);
         if steps.is_empty() {
             return look_again.map(|time| saturating_duration(now, time).min(MAX_DELAY));
@@ -123,7 +126,8 @@ impl<'a> CertificateReconciler<'a> {
         let fleet = observed.object.as_ref().and_then(|object| object.fleet.as_deref());
         let _turn = self.wait_for_turn(ObjectKey::new(&*agent.namespace, fleet.unwrap_or_default())).await;
         // The wait can take minutes, so the first plan may be outdated.
-        let (ca, mut delay) = (current_ca(), POLL_INTERVAL);
+        let ca = current_ca();
+        let mut delay = POLL_INTERVAL;
         for step in plan(&ObservedCertificates::read(&agent, self.context), ca.as_deref(), Timestamp::now()).steps {
             // The box keeps the futures of waiting agents small.
             let Err(error) = Box::pin(self.apply(&step, &agent, ca.as_deref())).await else { continue };
@@ -154,13 +158,14 @@ impl<'a> CertificateReconciler<'a> {
         agent: &NamespacedAgent,
         ca: Option<&SigningCa>,
     ) -> anyhow::Result<()> {
-        let (ca, now) = (|| ca.context("there is no CA"), Timestamp::now());
+        let ca = || ca.context("there is no CA");
+        let now = Timestamp::now();
         match step {
             CertificateStep::Answer(secret, settings) => self.answer(secret, settings, ca()?).await?,
             CertificateStep::GenerateKey(holder, settings) => {
                 self.issuance_budget.lock().await.acquire().await;
-                let (api, secret) =
-                    (self.secrets(&holder.namespace), actions::generate_key(holder, settings, ca()?, now)?);
+                let api = self.secrets(&holder.namespace);
+                let secret = actions::generate_key(holder, settings, ca()?, now)?;
                 let created = self.requests.write(api.create(&post_parameters(), &secret)).await?;
                 self.record_decision(&created, Some(settings.into()));
                 self.context.certificates.apply_response(created);
@@ -202,7 +207,8 @@ impl<'a> CertificateReconciler<'a> {
 
     /// Patches a Secret, unless it has changed since it was read.
     async fn patch(&self, secret: &AgentCertificate, patch: Value, signer: Option<Signer>) -> Result<(), RequestError> {
-        let (api, patch) = (self.secrets(&secret.key.namespace), Patch::Merge(patch));
+        let api = self.secrets(&secret.key.namespace);
+        let patch = Patch::Merge(patch);
         let patched = self.requests.write(api.patch(&secret.key.name, &PatchParams::default(), &patch)).await?;
         if secret.needs_answer() {
             self.record_decision(&patched, signer);
@@ -222,7 +228,8 @@ impl<'a> CertificateReconciler<'a> {
 
     /// Deletes a Secret, unless it has a newer valid version.
     async fn delete(&self, secret: &AgentCertificate) -> Result<(), RequestError> {
-        let (api, name) = (&self.secrets(&secret.key.namespace), &secret.key.name);
+        let api = &self.secrets(&secret.key.namespace);
+        let name = &secret.key.name;
         let delete = |resource_version| async move {
             let preconditions = Preconditions { resource_version, uid: Some(secret.object_uid.clone()) };
             self.requests.write(api.delete(name, &DeleteParams::default().preconditions(preconditions))).await

@@ -84,7 +84,8 @@ impl RevocationPlanner<'_> {
 
     /// Returns the entries that the list lacks for one agent.
     pub(super) fn missing_entries(&self, observed: &ObservedCertificates) -> Vec<Revocation> {
-        let (holder, at) = (HolderId::of(&observed.agent.namespace, &observed.agent.uid), self.now);
+        let holder = HolderId::of(&observed.agent.namespace, &observed.agent.uid);
+        let at = self.now;
         let entry =
             |StoredCertificate { issuer, serial, not_after, .. }| Revocation { issuer, serial, holder, at, not_after };
         let certificates = observed.revoked_secrets.iter().flat_map(|secret| secret.certificates());
@@ -103,10 +104,13 @@ impl RevocationPlanner<'_> {
     /// used: a user who can write the status could enter the number of another agent.
     fn holder_entry(&self, holder: HolderId, observed: &ObservedCertificates) -> Option<Revocation> {
         let used = observed.object.as_ref()?.certificate.as_ref().filter(|_| observed.is_revoked)?;
-        let (since, at, ca) = (used.in_use_since?, self.now, self.ca.authority.fields());
+        let since = used.in_use_since?;
+        let at = self.now;
+        let ca = self.ca.authority.fields();
         // A time in the future comes from a fast clock. No entry could be later.
         let is_covered = self.list.revoked_at(holder).is_some_and(|revoked_at| since <= revoked_at || since > at);
-        let (serial, not_after) = (holder.placeholder_serial()?, used.not_after.min(ca.not_after));
+        let serial = holder.placeholder_serial()?;
+        let not_after = used.not_after.min(ca.not_after);
         (at < used.not_after && !is_covered).then_some(Revocation { issuer: ca.key, serial, holder, at, not_after })
     }
 }

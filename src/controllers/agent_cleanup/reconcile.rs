@@ -50,9 +50,11 @@ const MAX_CONCURRENT_TASKS: usize = 8;
 
 /// Runs the controller until the future is dropped. A change of a fleet starts the next round at once.
 pub async fn run(context: &LeaderContext) {
-    let (replica, liveness) = (&context.replica, Mutex::default());
+    let replica = &context.replica;
+    let liveness = Mutex::default();
     let rounds = async {
-        let (mut planner, mut fleets) = (CleanupPlanner::default(), replica.fleet_cache.generation());
+        let mut planner = CleanupPlanner::default();
+        let mut fleets = replica.fleet_cache.generation();
         loop {
             let due = plan_round(&mut planner, &mut liveness.lock(), context);
             let delay = if due.tasks.is_empty() { IDLE_DELAY } else { BUSY_DELAY };
@@ -64,7 +66,8 @@ pub async fn run(context: &LeaderContext) {
 }
 
 fn plan_round(planner: &mut CleanupPlanner, liveness: &mut ReplicaLiveness, context: &LeaderContext) -> DueCleanup {
-    let (now, agents) = (now().instant, context.replica.agents.all());
+    let now = now().instant;
+    let agents = context.replica.agents.all();
     if !liveness.is_listed() {
         liveness.restart_observation(now);
     }
@@ -111,7 +114,8 @@ fn is_near_limit(agents: usize, max_agents: usize) -> bool {
 
 /// Executes tasks, within the write budget that this replica's bridge shares. Failed tasks become due again.
 async fn apply(DueCleanup { tasks, gone_replicas }: DueCleanup, planner: &mut CleanupPlanner, context: &Context) {
-    let (Context { client, requests, .. }, gone) = (context, &gone_replicas);
+    let Context { client, requests, .. } = context;
+    let gone = &gone_replicas;
     let results = stream::iter(tasks).map(|task| async move {
         let key = task.object();
         let result = match &task {

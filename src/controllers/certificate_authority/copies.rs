@@ -69,7 +69,8 @@ async fn reconcile(namespace: String, context: &LeaderContext) -> Option<Duratio
 }
 
 async fn publish(namespace: &str, bundle: String, context: &Context) -> Result<(), RequestError> {
-    let (api, requests) = (Api::<ConfigMap>::namespaced(context.client.clone(), namespace), &context.requests);
+    let api = Api::<ConfigMap>::namespaced(context.client.clone(), namespace);
+    let requests = &context.requests;
     let Some(mut found) = requests.send_after_pause(api.get_opt(CA_NAME)).await? else {
         let copy =
             config_map(CA_NAME, namespace, &[(SOURCE_ANNOTATION, context.namespace.clone())], &[(CA_KEY, bundle)]);

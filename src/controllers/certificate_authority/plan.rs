@@ -101,7 +101,8 @@ impl CaState {
             }
         };
         let trusted = stored.trusted_authorities(&authority, previous_authority.as_ref(), cluster, now)?;
-        let (bundle, chain) = (write_certificates(&trusted.bundle), authority.chain());
+        let bundle = write_certificates(&trusted.bundle);
+        let chain = authority.chain();
         let mut values = vec![(CA_KEY, bundle.as_str())];
         if let Some(key) = &new_key {
             values.extend([(CERTIFICATE_KEY, chain.as_str()), (PRIVATE_KEY, key.expose())]);

@@ -117,7 +117,8 @@ impl CaReconciler<'_> {
         let CertificateContext { cluster, namespace, server_names, trust, .. } = self.context;
         // If a user has deleted a ConfigMap, the trust store still has its content.
         let trusted = published.as_ref().and_then(|it| TrustedAuthorities::read(it).ok());
-        let (trusted, now) = (trusted.or_else(|| trust.snapshot().authorities().cloned()), Timestamp::now());
+        let trusted = trusted.or_else(|| trust.snapshot().authorities().cloned());
+        let now = Timestamp::now();
         let plan = CaState::plan(secret.as_ref(), trusted.as_ref(), cluster.as_deref(), now);
         let CaState { authority, previous_authority, retired, trusted, secret_to_write } =
             plan.inspect_err(|_| self.set_signing_ca(None))?;
@@ -169,7 +170,8 @@ impl CaReconciler<'_> {
         let last_valid = || self.context.trust.snapshot().revocations().cloned();
         // An empty list must not replace an invalid one: revoked certificates would become valid again.
         let read = |found| PublishedRevocations::read(found).or_else(|error| last_valid().ok_or(error));
-        let (stored, now) = (found.as_ref().map(read).transpose()?.or_else(last_valid), Timestamp::now());
+        let stored = found.as_ref().map(read).transpose()?.or_else(last_valid);
+        let now = Timestamp::now();
         let missing = |list: &_| RevocationPlanner { list, ca, now }.all_missing_entries(self.context);
         let list = plan_revocation_list(stored, missing, &ca.authority, retired, now)?;
         if missing(&list.revocations).iter().any(|entry| !list.revocations.has_room_for(entry.holder)) {
@@ -206,7 +208,8 @@ impl CaReconciler<'_> {
 
     /// Creates an object, or replaces the version that it was made from. Never overwrites a newer version.
     async fn put<K: CaObject>(&self, object: K) -> Result<K, CaReconcileError> {
-        let (api, name) = (Api::namespaced(self.context.client.clone(), &self.context.namespace), object.name_any());
+        let api = Api::namespaced(self.context.client.clone(), &self.context.namespace);
+        let name = object.name_any();
         let written = match object.resource_version() {
             None => self.requests.write(api.create(&post_parameters(), &object)).await,
             Some(_) => self.requests.write(api.replace(&name, &post_parameters(), &object)).await,

@@ -191,7 +191,8 @@ impl FleetStore {
     pub fn missing(&self) -> BTreeSet<RevisionKey> {
         let missing_of = |(key, stored): (&ObjectKey, &StoredFleet)| {
             let hashes = stored.referenced.distinct().filter(|hash| !stored.loaded.contains_key(*hash)).cloned();
-            let (fleet, fleet_uid) = (key.clone(), stored.entry.uid.clone());
+            let fleet = key.clone();
+            let fleet_uid = stored.entry.uid.clone();
             hashes
                 .map(|short_hash| RevisionKey { fleet: fleet.clone(), fleet_uid: fleet_uid.clone(), short_hash })
                 .collect::<Vec<_>>()

@@ -88,7 +88,8 @@ impl LeaseLock {
             if let Some(lease) = &self.known {
                 // The holder may have renewed the Lease just before the response. With the time of the request, the
                 // Lease would expire too early, and two processes would hold it.
-                let (version, now) = (lease.resource_version(), now().instant);
+                let version = lease.resource_version();
+                let now = now().instant;
                 let seen = self.observed.take().filter(|(known, _)| *known == version);
                 let since = seen.map_or(now, |(_, since)| since);
                 self.observed = Some((version, since));
@@ -108,7 +109,8 @@ impl LeaseLock {
 
     /// Makes this process the holder. Returns `false` if another process was faster.
     async fn write(&mut self) -> Result<bool, RequestError> {
-        let (known, parameters) = (self.known.take(), PostParams::default());
+        let known = self.known.take();
+        let parameters = PostParams::default();
         let is_new = known.is_none();
         let result = if let Some(known) = known {
             with_timeout(self.api.replace(&self.name, &parameters, &self.renewed(known))).await
@@ -131,7 +133,8 @@ impl LeaseLock {
 
     /// Returns the Lease with this process as its holder. Keeps the labels and annotations that others have added.
     fn renewed(&self, mut lease: Lease) -> Lease {
-        let (now, me) = (MicroTime(Timestamp::now()), self.me.to_string());
+        let now = MicroTime(Timestamp::now());
+        let me = self.me.to_string();
         lease.metadata.name = Some(self.name.clone());
         lease.labels_mut().extend(self.labels.clone());
         lease.annotations_mut().extend(self.annotations.clone());
