@@ -61,7 +61,7 @@ impl<'a> Chain<'a> {
     pub(super) fn new(certificates: &'a [CertificateDer<'a>]) -> Option<Self> {
         let (first, others) = certificates.split_first()?;
         let mut chain = vec![EndEntityCert::try_from(first).ok()?];
-        for certificate in others.iter().take(MAX_INTERMEDIATES).filter_map(|it| EndEntityCert::try_from(it).ok()) {
+        for certificate in others.iter().take(MAX_INTERMEDIATES).filter_map(|der| EndEntityCert::try_from(der).ok()) {
             if chain[1..].iter().all(|known| known.subject() != certificate.subject()) {
                 chain.push(certificate);
             }

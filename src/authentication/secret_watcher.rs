@@ -125,7 +125,8 @@ impl WatchedSecrets {
         authenticator.replace_credentials(CredentialSnapshot { secrets, authorities }, Timestamp::now());
         authenticator.unusable_cas.send_if_modified(|known| std::mem::replace(known, unusable) != *known);
         let has_cas = has_fleets && self.ca_watches.keys().all(|key| self.cas.contains_key(key));
-        if *authenticator.synced.borrow() || has_cas && self.tokens.is_complete() && self.passwords.is_complete() {
+        let is_complete = has_cas && self.tokens.is_complete() && self.passwords.is_complete();
+        if *authenticator.synced.borrow() || is_complete {
             authenticator.named_cas.send_if_modified(|known| std::mem::replace(known, named) != *known);
             authenticator.synced.send_replace(true);
         }
@@ -158,7 +159,9 @@ impl WatchedSecrets {
             for issuer in self.cas.get(&key).into_iter().flatten().flatten().cloned() {
                 match owners.owned_since(issuer.fields.key, &fleet.namespace) {
                     Ok(owned_since) => cas.push(FleetCa { owned_since, fleet: Arc::clone(fleet), issuer }),
-                    Err(why) => unusable.extend([(key.clone(), why)]),
+                    Err(why) => {
+                        unusable.insert(key.clone(), why);
+                    }
                 }
             }
         }

@@ -74,7 +74,8 @@ async fn read(client: &Client) -> Result<JwkSet, String> {
 }
 
 fn is_signed(token: &str, keys: &JwkSet) -> bool {
-    let (Ok(header), Some((message, signature))) = (decode_header(token), token.rsplit_once('.')) else { return false };
+    let Ok(header) = decode_header(token) else { return false };
+    let Some((message, signature)) = token.rsplit_once('.') else { return false };
     let key = header.kid.and_then(|id| DecodingKey::from_jwk(keys.find(&id)?).ok());
     // The library refuses an algorithm that does not fit the key, such as HMAC with a public key.
     key.is_some_and(|key| verify(signature, message.as_bytes(), &key, header.alg).unwrap_or(false))

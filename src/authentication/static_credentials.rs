@@ -138,7 +138,10 @@ impl StaticCredentials {
         unknown: AuthenticationError,
         now: Timestamp,
     ) -> Result<Arc<Principal>, AuthenticationFailure> {
-        let last = self.matching(digest).max_by_key(|it| it.expires.unwrap_or(Timestamp::MAX)).ok_or(unknown)?;
+        let last = self
+            .matching(digest)
+            .max_by_key(|credential| credential.expires.unwrap_or(Timestamp::MAX))
+            .ok_or(unknown)?;
         if !is_current(last, now) {
             let identity = Some(last.identity.clone());
             return Err(AuthenticationFailure { error: AuthenticationError::Expired, identity });

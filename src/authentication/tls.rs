@@ -19,7 +19,8 @@ impl ClientCertificates for Authenticator {
         _: UnixTime,
     ) -> Result<(), CertificateFault> {
         let now = opamp_server::now();
-        let chain: Vec<_> = iter::once(end_entity).chain(intermediates).map(|it| it.as_ref().into()).collect();
+        let chain: Vec<_> =
+            iter::once(end_entity).chain(intermediates).map(|certificate| certificate.as_ref().into()).collect();
         let Err(error) = self.identify_issued_certificate(&chain, now.wall) else { return Ok(()) };
         // A handshake cannot wait for a turn, so only the request verifies such a chain.
         if self.may_be_of_a_client_ca(&chain, error) {

@@ -134,7 +134,7 @@ impl CertificateCache {
     /// namespaces cannot influence the result.
     #[must_use]
     pub fn of_agent_in(&self, namespace: &str, agent: &InstanceUid) -> Vec<Arc<AgentCertificate>> {
-        self.of_agent(agent).into_iter().filter(|it| it.key.namespace == namespace).collect()
+        self.of_agent(agent).into_iter().filter(|secret| secret.key.namespace == namespace).collect()
     }
 
     /// Returns all certificates, by namespace and name.
@@ -188,12 +188,16 @@ impl CertificateCache {
     pub fn is_still_valid(&self, trust: &TrustSnapshot, identity: &Identity, issuer: KeyId, serial: &[u8]) -> bool {
         let Identity::Certificate { namespace, uid, .. } = identity else { return true };
         let Some(serial) = Serial::from_der(serial) else { return false };
-        let is_same = |stored: &StoredCertificate| stored.issuer == issuer && stored.serial == serial;
-        let is_external = |it: &Arc<AgentCertificate>| {
-            it.certificates().any(|stored| stored.signer == Signer::External && is_same(stored))
-        };
-        !trust.is_revoked(&issuer, &serial)
-            && (trust.trusts(&issuer) || self.of_agent_in(namespace, uid).iter().any(is_external))
+        if trust.is_revoked(&issuer, &serial) {
+            return false;
+        }
+        if trust.trusts(&issuer) {
+            return true;
+        }
+        let secrets = self.of_agent_in(namespace, uid);
+        let mut certificates = secrets.iter().flat_map(|secret| secret.certificates());
+        certificates
+            .any(|stored| stored.signer == Signer::External && stored.issuer == issuer && stored.serial == serial)
     }
 
     /// Returns whether the agent has connected with a newer certificate (CON-10). If so, the Secrets contain a newer
@@ -202,7 +206,7 @@ impl CertificateCache {
     fn is_superseded(&self, found: &VerifiedClientCertificate) -> bool {
         let Identity::Certificate { namespace, uid, .. } = &found.identity else { return false };
         let known = self.of_agent_in(namespace, uid);
-        let mut stored = known.iter().flat_map(|it| it.certificates());
+        let mut stored = known.iter().flat_map(|secret| secret.certificates());
         let is_stored = stored.clone().any(|stored| stored.issuer == found.issuer && stored.serial == found.serial);
         !is_stored && stored.any(|stored| stored.not_before > found.not_before)
     }
@@ -314,7 +318,7 @@ pub fn certificate_to_offer(
     trust: &TrustSnapshot,
     now: Timestamp,
 ) -> Option<(Arc<AgentCertificate>, Arc<IssuedCertificateBundle>)> {
-    let of_fleet = of_agent.iter().filter(|it| it.key.namespace == namespace && it.fleet == fleet);
+    let of_fleet = of_agent.iter().filter(|secret| secret.key.namespace == namespace && secret.fleet == fleet);
     let best = best_certificate(of_fleet, |issuer| trust.trusts(issuer), now)?;
     Some((Arc::clone(best), best.issued.clone()?))
 }

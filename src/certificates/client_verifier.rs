@@ -70,7 +70,8 @@ pub struct TrustedIssuer {
 impl TrustedIssuer {
     /// Parses a certificate. Returns `None` unless it belongs to a CA.
     pub fn read(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let fields = CertificateFields::read(certificate).ok().filter(|it| it.role == CertificateRole::Authority)?;
+        let fields =
+            CertificateFields::read(certificate).ok().filter(|fields| fields.role == CertificateRole::Authority)?;
         Some(Self { fields, anchor: anchor_from_trusted_cert(certificate).ok()?.to_owned() })
     }
 
@@ -82,8 +83,10 @@ impl TrustedIssuer {
         now: Timestamp,
     ) -> Result<Timestamp, ClientCertificateError> {
         // webpki ignores the validity periods of trust anchors.
-        let (first, others) =
-            chain.split_first().filter(|_| self.fields.is_valid_at(now)).ok_or(Error::UnknownIssuer)?;
+        if !self.fields.is_valid_at(now) {
+            return Err(Error::UnknownIssuer.into());
+        }
+        let (first, others) = chain.split_first().ok_or(Error::UnknownIssuer)?;
         let certificate = EndEntityCert::try_from(first).map_err(|_| ClientCertificateError::Malformed)?;
         let time = UnixTime::since_unix_epoch(saturating_duration(Timestamp::UNIX_EPOCH, now));
         let anchors = std::slice::from_ref(&self.anchor);

@@ -102,7 +102,8 @@ impl CertificateRequest {
         check_signature(&request)?;
         let named = identifiers(&request)?;
         let is_own = named.is_empty() || named.contains(&sender);
-        if !is_own || named.iter().any(|uid| *uid != sender && is_known(uid)) {
+        let names_known_agent = named.iter().any(|uid| *uid != sender && is_known(uid));
+        if !is_own || names_known_agent {
             return Err(CsrError::AnotherAgent);
         }
         Ok(Self { pem: pem.into(), key })
@@ -190,8 +191,10 @@ fn identifiers(request: &X509CertificationRequest<'_>) -> Result<BTreeSet<Instan
     let mut found = BTreeSet::new();
     let places: [Oid<'_>; 3] = [OID_X509_COMMON_NAME, OID_X509_SERIALNUMBER, OID_X509_ORGANIZATIONAL_UNIT];
     for attribute in request.certification_request_info.subject.iter_attributes() {
-        if places.contains(attribute.attr_type()) {
-            found.extend(attribute.as_str().ok().and_then(uuid));
+        if places.contains(attribute.attr_type())
+            && let Some(uid) = attribute.as_str().ok().and_then(uuid)
+        {
+            found.insert(uid);
         }
     }
     for extension in request.requested_extensions().into_iter().flatten() {

@@ -124,7 +124,10 @@ fn is_for_clients(usage: &ExtendedKeyUsage<'_>) -> bool {
 
 /// Parses a UUID in its canonical form of 36 characters, in upper or lower case.
 pub(crate) fn uuid(text: &str) -> Option<InstanceUid> {
-    let uuid = Uuid::try_parse(text).ok().filter(|_| text.len() == 36)?;
+    if text.len() != 36 {
+        return None;
+    }
+    let uuid = Uuid::try_parse(text).ok()?;
     InstanceUid::from_wire(uuid.as_bytes())
 }
 

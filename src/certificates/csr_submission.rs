@@ -174,8 +174,8 @@ impl CertificateRequestSubmitter {
         now: Timestamp,
     ) -> Result<(), SubmitRequestError> {
         let known = self.certificates.of_agent_in(&holder.namespace, &holder.agent);
-        let recent = known.iter().filter(|it| now < saturating_add(it.created_at, KEY_LIMIT_PERIOD)).count();
-        let is_permitted = recent < MAX_KEYS_PER_AGENT || known.iter().any(|it| it.key == *key);
+        let recent = known.iter().filter(|secret| now < saturating_add(secret.created_at, KEY_LIMIT_PERIOD)).count();
+        let is_permitted = recent < MAX_KEYS_PER_AGENT || known.iter().any(|secret| secret.key == *key);
         if is_permitted { Ok(()) } else { Err(SubmitRequestError::TooManyKeys) }
     }
 }

@@ -129,7 +129,11 @@ impl Revocations {
 
     /// Removes the certificates that have expired.
     pub fn remove_expired(&mut self, now: Timestamp) {
-        std::mem::take(self).entries.into_values().filter(|it| now < it.not_after).for_each(|it| self.revoke(it));
+        for entry in std::mem::take(self).entries.into_values() {
+            if now < entry.not_after {
+                self.revoke(entry);
+            }
+        }
     }
 
     /// Parses the text form.

@@ -101,11 +101,8 @@ impl CertificateFields {
 
 /// Returns whether the key of this issuer signed this certificate. Both are in DER.
 pub fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
-    let (Ok((_, certificate)), Ok((_, issuer))) =
-        (X509Certificate::from_der(certificate), X509Certificate::from_der(issuer))
-    else {
-        return false;
-    };
+    let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
+    let Ok((_, issuer)) = X509Certificate::from_der(issuer) else { return false };
     certificate.verify_signature(Some(issuer.public_key())).is_ok()
 }
 

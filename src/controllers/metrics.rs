@@ -63,7 +63,10 @@ impl FleetStatusMetrics {
             let namespace = fleet.namespace().unwrap_or_default();
             let name = fleet.name_any();
             for (label, value) in fleet.status.iter().flat_map(samples) {
-                let labels: Vec<_> = [("namespace", &*namespace), ("fleet", &*name)].into_iter().chain(label).collect();
+                let mut labels = vec![("namespace", &*namespace), ("fleet", &*name)];
+                if let Some(label) = label {
+                    labels.push(label);
+                }
                 family.encode_family(&labels)?.encode_gauge(&value)?;
             }
         }
@@ -112,7 +115,7 @@ fn by_state(counts: &[(&'static str, i64)]) -> FleetSamples<'static> {
 
 fn ready(status: &AgentFleetStatus) -> FleetSamples<'_> {
     let Some(ready) = find(&status.conditions, ConditionType::Ready) else { return Vec::new() };
-    vec![(Some(("reason", &ready.reason)), i64::from(ready.status == ConditionStatus::True.as_str()))]
+    vec![(Some(("reason", &ready.reason)), i64::from(ConditionStatus::of(ready) == ConditionStatus::True))]
 }
 
 fn step_age(status: &AgentFleetStatus) -> FleetSamples<'_> {

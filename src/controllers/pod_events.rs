@@ -48,8 +48,8 @@ pub(super) async fn run(context: &Context) {
     tokio::join!(observe, publish);
 }
 
-/// The last refusal of each agent: the pod's UID, the revision, and the rollout epoch of its assignment. An agent cannot change
-/// any of them, so it cannot cause further Events.
+/// The last refusal of each agent: the pod's UID, the revision, and the rollout epoch of its assignment. An agent
+/// cannot change any of them, so it cannot cause further Events.
 #[derive(Default)]
 struct ReportedRefusals(HashMap<InstanceUid, (String, Arc<str>, i64)>);
 

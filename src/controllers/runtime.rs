@@ -109,12 +109,18 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         let store = self.store.clone();
         let affected = BroadcastStream::new(self.changes.subscribe()).map(move |changed| {
             // The controller has missed changes, and one of them may be a new object.
-            let Ok(changed) = changed else { return store.state().iter().map(|it| ObjectKey::of(&**it)).collect() };
+            let Ok(changed) = changed else {
+                return store.state().iter().map(|object| ObjectKey::of(&**object)).collect();
+            };
             let states = states.lock();
             let tracks = |inputs: &&InputSnapshot| inputs.tracked.contains_key(&changed);
             let readers = states.values().filter_map(|state| state.inputs.as_ref()).filter(tracks);
-            let itself = (changed.0 == K::kind(&())).then_some(&changed.1);
-            readers.map(|inputs| &inputs.object).chain(itself).cloned().collect()
+            let mut affected: Vec<ObjectKey> = readers.map(|inputs| inputs.object.clone()).collect();
+            let (kind, key) = &changed;
+            if *kind == K::kind(&()) {
+                affected.push(key.clone());
+            }
+            affected
         });
         let turns = FairQueue::new(TURNS);
         let store = self.store.clone();
@@ -228,10 +234,14 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     }
 
     fn state(&self, object: &ObjectKey) -> MappedMutexGuard<'_, ReconcileState<R>> {
-        let debounce = Debounce::default();
-        let retry_delay = Duration::ZERO;
-        let new =
-            ReconcileState { inputs: None, result: None, reported: None, debounce, next_write: None, retry_delay };
+        let new = ReconcileState {
+            inputs: None,
+            result: None,
+            reported: None,
+            debounce: Debounce::default(),
+            next_write: None,
+            retry_delay: Duration::ZERO,
+        };
         MutexGuard::map(self.states.lock(), |states| states.entry(object.clone()).or_insert(new))
     }
 }
@@ -241,9 +251,11 @@ impl<R: Send + Sync + 'static> ReconciledObjects<AgentFleet, R> {
     pub fn named_objects<K: FleetInput>(&self) -> impl Stream<Item = Vec<ObjectKey>> + use<K, R> {
         let store = self.store.clone();
         BroadcastStream::new(self.changes.subscribe()).flat_map(stream::iter).map(move |(kind, key)| {
-            let fleet = store.get(&object_ref(&key)).filter(|_| kind == AgentFleet::kind(&()));
-            let names = fleet.iter().flat_map(|fleet| K::named_by(&fleet.spec));
-            names.map(|name| ObjectKey::new(&key.namespace, name)).collect()
+            if kind != AgentFleet::kind(&()) {
+                return Vec::new();
+            }
+            let Some(fleet) = store.get(&object_ref(&key)) else { return Vec::new() };
+            K::named_by(&fleet.spec).into_iter().map(|name| ObjectKey::new(&key.namespace, name)).collect()
         })
     }
 

@@ -75,6 +75,17 @@ pub enum WriteResult {
     Postponed,
 }
 
+/// When the next text can be written.
+#[derive(PartialEq)]
+pub enum NextText {
+    /// This text is written now.
+    Now(Box<RedactedConfig>),
+    /// No text is due before this time.
+    At(Instant),
+    /// No text is due until an agent submits one, or until the watch has listed all Secrets.
+    AfterEvent,
+}
+
 /// A text that is waiting to be written.
 struct PendingEffectiveConfig {
     config: RedactedConfig,
@@ -174,12 +185,16 @@ impl EffectiveConfigQueue {
         results
     }
 
-    /// Returns the next text to write. Call [`Self::finish_write`] afterwards. If no text is due, returns when the next
-    /// one is.
-    pub fn next(&self, now: Instant) -> Result<RedactedConfig, Option<Instant>> {
-        match self.waiting.values().min_by_key(|waiting| waiting.due).filter(|_| self.stored.is_complete()) {
-            Some(waiting) if waiting.due <= now => Ok(waiting.config.clone()),
-            next => Err(next.map(|waiting| waiting.due)),
+    /// Returns the next text to write, if one is due. Call [`Self::finish_write`] after its write.
+    pub fn next(&self, now: Instant) -> NextText {
+        // Only the complete list shows which texts are already stored.
+        if !self.stored.is_complete() {
+            return NextText::AfterEvent;
+        }
+        match self.waiting.values().min_by_key(|waiting| waiting.due) {
+            Some(waiting) if waiting.due <= now => NextText::Now(Box::new(waiting.config.clone())),
+            Some(waiting) => NextText::At(waiting.due),
+            None => NextText::AfterEvent,
         }
     }
 

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    queue::{EffectiveConfigQueue, EffectiveConfigStorageResult, SubmitResult, WatchChanges, WriteResult},
+    queue::{EffectiveConfigQueue, EffectiveConfigStorageResult, NextText, SubmitResult, WatchChanges, WriteResult},
     secret::{EFFECTIVE_CONFIG_TYPE, EffectiveConfigSecret, RedactedConfig},
 };
 use crate::kubernetes::{ApiRequests, Kept, RequestError, Scope, WatchClient, watch_config};
@@ -117,13 +117,13 @@ impl Store {
         loop {
             let next = queue.lock().next(now().instant);
             match next {
-                Ok(config) => {
+                NextText::Now(config) => {
                     let result = write(client.clone(), requests, &config).await;
                     let changes = queue.lock().finish_write(&config, result, now().instant);
                     notify(changes, observer);
                 }
-                Err(Some(due)) => timeout_at(due.into(), wake.notified()).await.unwrap_or_default(),
-                Err(None) => wake.notified().await,
+                NextText::At(due) => timeout_at(due.into(), wake.notified()).await.unwrap_or_default(),
+                NextText::AfterEvent => wake.notified().await,
             }
         }
     }

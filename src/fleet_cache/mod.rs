@@ -186,8 +186,12 @@ enum ReadError {
 
 /// Returns the delay before the next attempt to read a revision.
 fn retry_delay(failures: u32) -> Duration {
-    let quick = WatchBackoff.next().filter(|_| failures <= QUICK_ATTEMPTS);
-    quick.unwrap_or_else(|| SLOW_RETRY_DELAY.mul_f64(rand::random_range(0.75..=1.25)))
+    if failures <= QUICK_ATTEMPTS
+        && let Some(quick) = WatchBackoff.next()
+    {
+        return quick;
+    }
+    SLOW_RETRY_DELAY.mul_f64(rand::random_range(0.75..=1.25))
 }
 
 type ReadResult = Result<Arc<LoadedRevision>, ReadError>;

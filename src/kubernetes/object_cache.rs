@@ -73,7 +73,10 @@ impl<T, Key: ObjectCacheKey> ObjectCache<T, Key> {
                 Vec::new()
             }
             watcher::Event::InitApply(object) => {
-                self.listings.entry(part.clone()).or_default().extend(Key::of_object(&object));
+                let listing = self.listings.entry(part.clone()).or_default();
+                if let Some(key) = Key::of_object(&object) {
+                    listing.insert(key);
+                }
                 self.insert(object, reduce)
             }
             watcher::Event::InitDone => self.finish_list(part),

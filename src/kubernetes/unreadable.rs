@@ -141,7 +141,10 @@ impl<K: DeserializeOwned> RawObject<K> {
     /// Decodes again, slowly, to find the field. The decoder's own message may quote the value.
     fn find_invalid_field(&self) -> Unreadable {
         let result = serde_path_to_error::deserialize::<_, K>(&mut serde_json::Deserializer::from_str(self.json.get()));
-        Unreadable::Field(shorten(&result.err().map(|it| it.path().to_string()).unwrap_or_default(), MAX_PATH_BYTES))
+        Unreadable::Field(shorten(
+            &result.err().map(|error| error.path().to_string()).unwrap_or_default(),
+            MAX_PATH_BYTES,
+        ))
     }
 }
 

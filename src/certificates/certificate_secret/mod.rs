@@ -233,7 +233,7 @@ impl AgentCertificate {
             values.check_proof_of_possession()?;
         }
         // Drop answered CSRs: ten thousand of them would take ten megabytes in each replica.
-        read.request = request.filter(|_| read.needs_answer()).map(Into::into);
+        read.request = if read.needs_answer() { request.map(Into::into) } else { None };
         Ok(read)
     }
 
@@ -366,8 +366,10 @@ impl AgentCertificate {
             CA_KEY: STANDARD.encode(&issued.ca),
         });
         let removed = [REFUSED_ANNOTATION, REFUSED_AT_ANNOTATION, ATTEMPT_ANNOTATION, RENEW_ANNOTATION];
-        let added = issued_annotations(issued, signer).map(|(name, value)| (name, Some(value)));
-        let mut annotations: Value = removed.map(|name| (name, None)).into_iter().chain(added).collect();
+        let mut annotations: Value = removed.into_iter().map(|name| (name, Value::Null)).collect();
+        for (name, value) in issued_annotations(issued, signer) {
+            annotations[name] = value.into();
+        }
         if let Some(bundle) = self.issued.as_ref().filter(|bundle| bundle.previous.is_none()) {
             data[PREVIOUS_CERTIFICATE_KEY] = STANDARD.encode(previous_pem(bundle)).into();
             annotations[PREVIOUS_ISSUER_ANNOTATION] = bundle.certificate.signer.label().into();

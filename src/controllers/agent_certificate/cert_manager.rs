@@ -71,16 +71,24 @@ impl CertManager<'_> {
         let mut is_missing = false;
         loop {
             let fleets = self.context.fleet_cache.load();
-            let fleets = fleets.iter().filter(|it| certificate_settings(it).is_some_and(|it| it.issuer_ref.is_some()));
+            let fleets = fleets
+                .iter()
+                .filter(|fleet| certificate_settings(fleet).is_some_and(|settings| settings.issuer_ref.is_some()));
             let fleets: Vec<_> = fleets.map(|fleet| ObjectKey::new(&fleet.namespace, &fleet.name)).collect();
             // If the API server does not answer, the last result stays valid.
             is_missing = !fleets.is_empty() && self.is_missing().await.unwrap_or(is_missing);
-            let pending: Vec<_> = self.context.certificates.all().into_iter().filter(|it| it.needs_answer()).collect();
+            let pending: Vec<_> =
+                self.context.certificates.all().into_iter().filter(|secret| secret.needs_answer()).collect();
             self.context.metrics.pending.set(pending.len().try_into().unwrap_or(i64::MAX));
-            let waiting: BTreeSet<_> = pending.iter().map(|it| ObjectKey::new(&it.key.namespace, &it.fleet)).collect();
+            let waiting: BTreeSet<_> =
+                pending.iter().map(|secret| ObjectKey::new(&secret.key.namespace, &secret.fleet)).collect();
             self.context.report(|faults| {
-                faults.fleets.retain(|it, why| fleets.contains(it) && waiting.contains(it) && why != NOT_INSTALLED);
-                faults.fleets.extend(fleets.into_iter().filter(|_| is_missing).map(|it| (it, NOT_INSTALLED.into())));
+                faults
+                    .fleets
+                    .retain(|fleet, why| fleets.contains(fleet) && waiting.contains(fleet) && why != NOT_INSTALLED);
+                if is_missing {
+                    faults.fleets.extend(fleets.into_iter().map(|fleet| (fleet, NOT_INSTALLED.into())));
+                }
             });
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
@@ -88,7 +96,8 @@ impl CertManager<'_> {
 
     async fn is_missing(&self) -> Result<bool, RequestError> {
         let served = self.requests.send(self.context.client.list_api_group_resources("cert-manager.io/v1")).await;
-        Ok(unless_outdated(served)?.is_none_or(|list| list.resources.iter().all(|it| it.kind != "CertificateRequest")))
+        Ok(unless_outdated(served)?
+            .is_none_or(|list| list.resources.iter().all(|resource| resource.kind != "CertificateRequest")))
     }
 
     /// Requests a certificate, or checks the existing request. Returns the patch that stores the answer, if any.
@@ -118,7 +127,11 @@ impl CertManager<'_> {
             IssuerResponse::Refused(why) => secret.refusal_patch(&why, now),
             // Without a message, the issuer may not have seen this request yet, so the fleet's fault stays.
             IssuerResponse::Pending(why) => {
-                self.context.report(|faults| faults.fleets.extend(why.map(|why| (fleet, why))));
+                self.context.report(|faults| {
+                    if let Some(why) = why {
+                        faults.fleets.insert(fleet, why);
+                    }
+                });
                 return None;
             }
         };

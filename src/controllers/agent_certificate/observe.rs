@@ -58,7 +58,7 @@ impl ObservedCertificates {
         operator_namespace: &str,
     ) -> Self {
         let namespaces = [&*agent.namespace, operator_namespace];
-        let is_revoked = objects.iter().any(|it| is_revoked(it) && namespaces.contains(&&*it.namespace));
+        let is_revoked = objects.iter().any(|object| is_revoked(object) && namespaces.contains(&&*object.namespace));
         let deleted_at = namespaces.iter().filter_map(|namespace| deleted.deleted_at(namespace, agent.uid)).max();
         let (revoked_secrets, secrets) =
             secrets.into_iter().partition(|secret| is_revoked || Some(secret.created_at) <= deleted_at);
@@ -94,7 +94,9 @@ pub(super) fn triggers(context: &CertificateContext) -> BoxStream<'_, Namespaced
         if previous == known { BTreeSet::new() } else { all_agents(context) }
     });
     let sources = [
-        BroadcastStream::new(context.agents.changes()).map(move |it| changed(it.ok().map(|it| it.uid))).boxed(),
+        BroadcastStream::new(context.agents.changes())
+            .map(move |change| changed(change.ok().map(|change| change.uid)))
+            .boxed(),
         BroadcastStream::new(context.certificates.subscribe_to_agents()).map(move |uid| changed(uid.ok())).boxed(),
         WatchStream::new(context.trust.subscribe_to_changes()).map(|_| revoked_agents(context)).boxed(),
         WatchStream::new(context.ca.subscribe()).map(|_| all_agents(context)).boxed(),
@@ -105,13 +107,18 @@ pub(super) fn triggers(context: &CertificateContext) -> BoxStream<'_, Namespaced
 
 /// Returns everything that the plans read from the fleets.
 fn issuing_fleets(fleets: &FleetSnapshot) -> Vec<(String, bool, CertificateSettings)> {
-    fleets.iter().filter_map(|it| Some((it.uid.clone(), is_loaded(it), certificate_settings(it)?.clone()))).collect()
+    fleets
+        .iter()
+        .filter_map(|fleet| Some((fleet.uid.clone(), is_loaded(fleet), certificate_settings(fleet)?.clone())))
+        .collect()
 }
 
 fn all_agents(context: &CertificateContext) -> BTreeSet<NamespacedAgent> {
     let objects = context.agents.all();
     let secrets = context.certificates.all();
-    in_all_namespaces(objects.iter().map(|it| it.uid).chain(secrets.iter().map(|it| it.agent)), context)
+    let with_object = objects.iter().map(|object| object.uid);
+    let with_secret = secrets.iter().map(|secret| secret.agent);
+    in_all_namespaces(with_object.chain(with_secret), context)
 }
 
 /// Returns the agents that may have certificates to revoke.
@@ -128,7 +135,8 @@ fn in_all_namespaces(
 ) -> BTreeSet<NamespacedAgent> {
     let of_agent = |uid| {
         let objects = context.agents.get(&uid).into_iter().map(|object| Arc::clone(&object.namespace));
-        let secrets = context.certificates.of_agent(&uid).into_iter().map(|it| it.key.namespace.as_str().into());
+        let secrets =
+            context.certificates.of_agent(&uid).into_iter().map(|secret| secret.key.namespace.as_str().into());
         objects.chain(secrets).map(move |namespace| NamespacedAgent { namespace, uid })
     };
     uids.into_iter().flat_map(of_agent).collect()

@@ -69,13 +69,15 @@ pub(super) fn plan(
 ) -> CertificatePlan {
     let mut planner = CertificatePlanner { fleets, ca, now, plan: CertificatePlan::default() };
     let missing_since = orphans.remove(&observed.agent).unwrap_or(now);
-    if let Some(agent) = observed.object.as_ref().filter(|_| !observed.is_revoked) {
+    if let Some(agent) = &observed.object
+        && !observed.is_revoked
+    {
         planner.plan_agent(agent, &observed.secrets);
     } else if !observed.secrets.is_empty() {
         orphans.insert(observed.agent.clone(), missing_since);
-        let expired =
-            observed.secrets.iter().filter(|_| planner.is_due(saturating_add(missing_since, ORPHAN_GRACE_PERIOD)));
-        planner.plan.steps = expired.cloned().map(CertificateStep::DeleteSecret).collect();
+        if planner.is_due(saturating_add(missing_since, ORPHAN_GRACE_PERIOD)) {
+            planner.plan.steps = observed.secrets.iter().cloned().map(CertificateStep::DeleteSecret).collect();
+        }
     }
     planner.plan
 }
@@ -105,28 +107,26 @@ impl CertificatePlanner<'_> {
             }
         }
         let has_unsigned_key = current.any(|secret| secret.origin == KeyOrigin::Operator && secret.issued.is_none());
-        let fleet = agent.fleet.as_deref().and_then(|name| self.fleets.fleet(&agent.namespace, name));
-        let Some(fleet) = fleet.filter(|_| is_admitted && !has_unsigned_key) else { return };
+        if !is_admitted || has_unsigned_key {
+            return;
+        }
+        let Some(name) = &agent.fleet else { return };
+        let Some(fleet) = self.fleets.fleet(&agent.namespace, name) else { return };
         let Some(settings) = certificate_settings(fleet) else { return };
         let needs_key = match best {
             Some(best) => self.is_renewal_due(best, settings),
             None => csr_deadline(agent, secrets, fleet).is_some_and(|deadline| self.is_due(deadline)),
         };
         if needs_key {
-            let agent = agent.uid;
-            let namespace = fleet.namespace.clone();
-            let fleet = fleet.name.clone();
-            let holder = CertificateHolder { agent, namespace, fleet };
+            let holder =
+                CertificateHolder { agent: agent.uid, namespace: fleet.namespace.clone(), fleet: fleet.name.clone() };
             self.plan.steps.push(CertificateStep::GenerateKey(holder, settings.clone()));
         }
     }
 
     /// Plans the step for a Secret of an admitted agent.
     fn plan_secret(&mut self, secret: Arc<AgentCertificate>, agent: &AgentSummary) {
-        if let Some(bundle) = &secret.issued
-            && let Some(previous) = &bundle.previous
-            && (is_in_use(&bundle.certificate, agent) || self.is_due(previous.not_after))
-        {
+        if self.may_remove_previous(&secret, agent) {
             // A later plan answers the request, because an answer does not replace the previous certificate.
             self.plan.steps.push(CertificateStep::RemovePreviousCertificate(secret));
         } else if secret.needs_answer() {
@@ -140,16 +140,28 @@ impl CertificatePlanner<'_> {
         }
     }
 
+    /// Returns whether a Secret has a previous certificate that the agent no longer uses, or that has expired.
+    fn may_remove_previous(&mut self, secret: &AgentCertificate, agent: &AgentSummary) -> bool {
+        let Some(bundle) = &secret.issued else { return false };
+        let Some(previous) = &bundle.previous else { return false };
+        is_in_use(&bundle.certificate, agent) || self.is_due(previous.not_after)
+    }
+
     /// Returns whether the operator must replace a key that it generated: the certificate is due for renewal, and a new
     /// one would be valid for longer.
     fn is_renewal_due(&mut self, secret: &AgentCertificate, settings: &CertificateSettings) -> bool {
-        let Some(bundle) = secret.issued.as_ref().filter(|_| secret.origin == KeyOrigin::Operator) else {
+        if secret.origin != KeyOrigin::Operator {
             return false;
-        };
+        }
+        let Some(bundle) = &secret.issued else { return false };
         let validity = Validity::from(settings);
         let useful_until = saturating_add(bundle.certificate.not_after, validity.duration / 20);
-        let due = validity.renewal_time(&secret.agent, bundle).max(saturating_sub(useful_until, validity.duration));
-        (settings.issuer_ref.is_some() || useful_until < self.ca.authority.fields().not_after) && self.is_due(due)
+        // A certificate from the operator's CA cannot outlive that CA.
+        if settings.issuer_ref.is_none() && self.ca.authority.fields().not_after <= useful_until {
+            return false;
+        }
+        let useful_from = saturating_sub(useful_until, validity.duration);
+        self.is_due(validity.renewal_time(&secret.agent, bundle).max(useful_from))
     }
 
     fn is_old(&mut self, secret: &AgentCertificate) -> bool {
@@ -172,13 +184,22 @@ fn is_needed(secret: &AgentCertificate, best: Option<&Arc<AgentCertificate>>, ag
     if !is_of_current_fleet(secret, agent) {
         return secret.issued.is_some() && !best.is_some_and(|best| is_used(best));
     }
-    secret.issued.is_none() || secret.needs_answer() || is_used(secret) || best.is_some_and(|it| it.key == secret.key)
+    secret.issued.is_none()
+        || secret.needs_answer()
+        || is_used(secret)
+        || best.is_some_and(|best| best.key == secret.key)
 }
 
 /// Returns when the certificates in a Secret expire, or its refusal if it has none. A pending request does not expire.
 fn expiry(secret: &AgentCertificate) -> Option<Timestamp> {
-    let refusal = secret.refusal.as_ref().map(|refusal| saturating_add(refusal.refused_at, REFUSAL_RETENTION));
-    secret.certificates().map(|stored| stored.not_after).max().or(refusal).filter(|_| !secret.needs_answer())
+    if secret.needs_answer() {
+        return None;
+    }
+    if let Some(last) = secret.certificates().map(|stored| stored.not_after).max() {
+        return Some(last);
+    }
+    let refusal = secret.refusal.as_ref()?;
+    Some(saturating_add(refusal.refused_at, REFUSAL_RETENTION))
 }
 
 /// Returns when the operator stops waiting for a CSR. `None` if the agent has its own key or cannot receive one.

@@ -74,7 +74,8 @@ pub(in crate::controllers) async fn run(context: &CertificateContext) {
         let Some(ca) = ca else { return plan_without_ca(observed) };
         let trust = context.trust.snapshot();
         let empty = Revocations::default();
-        RevocationPlanner { list: trust.revocations().map_or(&empty, |it| &it.revocations), ca, now }.plan(observed)
+        RevocationPlanner { list: trust.revocations().map_or(&empty, |published| &published.revocations), ca, now }
+            .plan(observed)
     };
     let issuer = CertificateReconciler::new(context);
     let revoker = CertificateReconciler::new(context);
@@ -171,10 +172,14 @@ impl<'a> CertificateReconciler<'a> {
                 self.context.certificates.apply_response(created);
             }
             CertificateStep::Refuse(secret, why) => self.patch(secret, secret.refusal_patch(why, now), None).await?,
-            CertificateStep::RemovePreviousCertificate(it) => self.patch(it, it.remove_previous_patch(), None).await?,
+            CertificateStep::RemovePreviousCertificate(secret) => {
+                self.patch(secret, secret.remove_previous_patch(), None).await?;
+            }
             CertificateStep::DeleteSecret(secret) => self.delete(secret).await?,
             CertificateStep::AddFinalizer => self.set_finalizer(agent, Some(REVOCATION_FINALIZER)).await?,
-            CertificateStep::UpdateRevocationList => self.context.crl_update_requested.send_modify(|it| *it = true),
+            CertificateStep::UpdateRevocationList => {
+                self.context.crl_update_requested.send_modify(|is_requested| *is_requested = true);
+            }
             CertificateStep::RemoveFinalizer => self.set_finalizer(agent, None).await?,
         }
         Ok(())

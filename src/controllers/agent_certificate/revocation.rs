@@ -29,16 +29,17 @@ const FULL_LIST_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Plans the first write while there is no CA to sign the list, so that the revocation survives until there is one.
 pub(super) fn plan_without_ca(observed: &ObservedCertificates) -> CertificatePlan {
-    let needs_finalizer = lacks_finalizer(observed) && !observed.revoked_secrets.is_empty();
-    CertificatePlan {
-        steps: Vec::from_iter(needs_finalizer.then_some(CertificateStep::AddFinalizer)),
-        look_again: None,
+    let mut plan = CertificatePlan::default();
+    if lacks_finalizer(observed) && !observed.revoked_secrets.is_empty() {
+        plan.steps.push(CertificateStep::AddFinalizer);
     }
+    plan
 }
 
 /// Returns whether a revoked Agent can get the finalizer. The API server rejects it once the deletion has started.
 fn lacks_finalizer(observed: &ObservedCertificates) -> bool {
-    observed.is_revoked && observed.object.as_ref().is_some_and(|it| !it.is_terminating && !it.is_held_for_revocation)
+    let Some(agent) = &observed.object else { return false };
+    observed.is_revoked && !agent.is_terminating && !agent.is_held_for_revocation
 }
 
 /// Compares revoked agents with a revocation list.
@@ -60,8 +61,10 @@ impl RevocationPlanner<'_> {
         if !is_listed && self.has_room_for(&observed.agent) {
             steps.push(CertificateStep::UpdateRevocationList);
         }
-        let listed =
-            observed.revoked_secrets.iter().filter(|it| !it.certificates().any(|stored| self.is_missing(stored)));
+        let listed = observed
+            .revoked_secrets
+            .iter()
+            .filter(|secret| !secret.certificates().any(|stored| self.is_missing(stored)));
         steps.extend(listed.cloned().map(CertificateStep::DeleteSecret));
         if is_listed && observed.revoked_secrets.is_empty() && has_finalizer {
             steps.push(CertificateStep::RemoveFinalizer);
@@ -90,7 +93,12 @@ impl RevocationPlanner<'_> {
             |StoredCertificate { issuer, serial, not_after, .. }| Revocation { issuer, serial, holder, at, not_after };
         let certificates = observed.revoked_secrets.iter().flat_map(|secret| secret.certificates());
         let entries: Vec<_> = certificates.filter(|stored| self.is_missing(stored)).cloned().map(entry).collect();
-        if entries.is_empty() { Vec::from_iter(self.holder_entry(holder, observed)) } else { entries }
+        if entries.is_empty()
+            && let Some(entry) = self.holder_entry(holder, observed)
+        {
+            return vec![entry];
+        }
+        entries
     }
 
     /// Returns whether a certificate must still be added to the list. Certificates of external issuers are never added,
@@ -103,14 +111,28 @@ impl RevocationPlanner<'_> {
     /// certificates of its holder, so this one needs no real serial number. The number in the agent's status cannot be
     /// used: a user who can write the status could enter the number of another agent.
     fn holder_entry(&self, holder: HolderId, observed: &ObservedCertificates) -> Option<Revocation> {
-        let used = observed.object.as_ref()?.certificate.as_ref().filter(|_| observed.is_revoked)?;
+        if !observed.is_revoked {
+            return None;
+        }
+        let used = observed.object.as_ref()?.certificate.as_ref()?;
         let since = used.in_use_since?;
-        let at = self.now;
+        if used.not_after <= self.now {
+            return None;
+        }
+        if let Some(revoked_at) = self.list.revoked_at(holder) {
+            // A time in the future comes from a fast clock. No entry could be later.
+            let is_covered = since <= revoked_at || since > self.now;
+            if is_covered {
+                return None;
+            }
+        }
         let ca = self.ca.authority.fields();
-        // A time in the future comes from a fast clock. No entry could be later.
-        let is_covered = self.list.revoked_at(holder).is_some_and(|revoked_at| since <= revoked_at || since > at);
-        let serial = holder.placeholder_serial()?;
-        let not_after = used.not_after.min(ca.not_after);
-        (at < used.not_after && !is_covered).then_some(Revocation { issuer: ca.key, serial, holder, at, not_after })
+        Some(Revocation {
+            issuer: ca.key,
+            serial: holder.placeholder_serial()?,
+            holder,
+            at: self.now,
+            not_after: used.not_after.min(ca.not_after),
+        })
     }
 }

@@ -16,7 +16,11 @@ use kube::{
     api::{Patch, PatchParams},
     runtime::reflector::ObjectRef,
 };
-use opamp_operator_api::{FIELD_MANAGER, FLEET_LABEL, ObjectKey, agent::Agent, agent_fleet::Retention};
+use opamp_operator_api::{
+    FIELD_MANAGER, FLEET_LABEL, ObjectKey,
+    agent::Agent,
+    agent_fleet::{AgentFleet, Retention},
+};
 use opamp_operator_core::{agent_summary::AgentSummary, merge_patch::serialized_difference};
 use opamp_server::now;
 use parking_lot::Mutex;
@@ -97,14 +101,21 @@ fn retention_period(agent: &AgentSummary, objects: usize, context: &LeaderContex
     let name = agent.fleet.as_ref().or(agent.last_fleet.as_ref());
     let fleet = name.and_then(|name| context.fleets.store.get(&ObjectRef::new(name).within(&agent.namespace)));
     // An update may have disconnected the agent. The rollout and the user who investigates it need the object.
-    let status = fleet.as_ref().and_then(|fleet| fleet.status.as_ref());
-    let update =
-        status.and_then(|it| it.update_revision.as_deref().filter(|_| it.update_revision != it.current_revision));
-    let has_update = agent.revision.as_ref().is_some_and(|revision| Some(&*revision.hash) == update);
-    let period = fleet.map_or_else(|| Retention::default().period(), |fleet| fleet.spec.retention.period());
-    let period =
-        period.filter(|_| !has_update || agent.said_goodbye()).map_or(RetentionPeriod::Always, RetentionPeriod::For);
+    let has_update = fleet.as_ref().is_some_and(|fleet| has_unfinished_update(agent, fleet));
+    let configured = fleet.map_or_else(|| Retention::default().period(), |fleet| fleet.spec.retention.period());
+    let period = if has_update && !agent.said_goodbye() {
+        RetentionPeriod::Always
+    } else {
+        configured.map_or(RetentionPeriod::Always, RetentionPeriod::For)
+    };
     if is_near_limit(objects, context.replica.max_agents) { shortened_near_limit(agent, period) } else { period }
+}
+
+/// Returns whether the agent was offered an update that has not become the current revision of its fleet.
+fn has_unfinished_update(agent: &AgentSummary, fleet: &AgentFleet) -> bool {
+    let Some(status) = &fleet.status else { return false };
+    let Some(revision) = &agent.revision else { return false };
+    status.update_revision != status.current_revision && status.update_revision.as_deref() == Some(&*revision.hash)
 }
 
 /// Returns whether at least 90 % of the permitted Agent objects exist.
@@ -123,7 +134,9 @@ async fn apply(DueCleanup { tasks, gone_replicas }: DueCleanup, planner: &mut Cl
             CleanupTask::DeleteIfPodIsGone(agent) => delete_if_pod_is_gone(context, agent, &key).await,
             CleanupTask::UpdateStatus(agent) => update_disconnected(context, agent, gone).await,
             CleanupTask::DeleteLease(_, version) => requests.write(delete::<Lease>(client, &key, version)).await,
-            CleanupTask::DeleteEffectiveConfig(it) => requests.write(delete::<Secret>(client, &key, &it.version)).await,
+            CleanupTask::DeleteEffectiveConfig(secret) => {
+                requests.write(delete::<Secret>(client, &key, &secret.version)).await
+            }
         };
         (key, result)
     });

@@ -54,7 +54,10 @@ fn namespaces(context: &LeaderContext) -> BTreeSet<String> {
 
 /// Updates the copy in one namespace. Returns when to try again.
 async fn reconcile(namespace: String, context: &LeaderContext) -> Option<Duration> {
-    let ca = context.replica.certificates.ca.borrow().clone().filter(|_| namespaces(context).contains(&namespace))?;
+    let ca = context.replica.certificates.ca.borrow().clone()?;
+    if !namespaces(context).contains(&namespace) {
+        return None;
+    }
     let error = publish(&namespace, write_certificates(&ca.trusted.bundle), &context.replica).await.err()?;
     if matches!(error, RequestError::Refused(_)) {
         tracing::warn!(

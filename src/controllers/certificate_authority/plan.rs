@@ -116,7 +116,9 @@ impl CaState {
         let annotations = desired.annotations_mut();
         annotations.insert(CLUSTER_ANNOTATION.into(), trusted.cluster.clone());
         annotations.insert(ISSUERS_ANNOTATION.into(), write_keys(&trusted.issuers));
-        annotations.extend(rotation.map(|rotation| (ROTATED_ANNOTATION.to_owned(), rotation.to_owned())));
+        if let Some(rotation) = rotation {
+            annotations.insert(ROTATED_ANNOTATION.to_owned(), rotation.to_owned());
+        }
         let secret_to_write = Some(desired).filter(|desired| secret != Some(desired));
         Ok(Self { authority, previous_authority, retired, trusted, secret_to_write })
     }
@@ -183,15 +185,23 @@ impl<'a> StoredCertificateAuthority<'a> {
         let active = authority.fields().key;
         // The keys of all CAs that are known to have issued certificates in this cluster.
         let mut issuers = self.annotation(ISSUERS_ANNOTATION).and_then(read_keys).unwrap_or_default();
-        issuers.extend(self.published.iter().flat_map(|published| &published.issuers));
+        if let Some(published) = self.published {
+            issuers.extend(&published.issuers);
+        }
         let is_change = issuers.insert(active);
-        issuers.extend(previous.map(|previous| previous.fields().key));
-        let own = self.value(CA_KEY).map(read_certificates).transpose().map_err(CaStateError::Bundle)?;
-        let others = self.published.filter(|_| own.is_none() || is_change);
         let mut bundle = authority.certificates.clone();
-        bundle.extend(previous.map(|previous| previous.certificate().clone()));
-        bundle.extend(own.into_iter().flatten());
-        bundle.extend(others.into_iter().flat_map(|published| published.bundle.iter().cloned()));
+        if let Some(previous) = previous {
+            issuers.insert(previous.fields().key);
+            bundle.push(previous.certificate().clone());
+        }
+        let own = self.value(CA_KEY).map(read_certificates).transpose().map_err(CaStateError::Bundle)?;
+        let keeps_published = own.is_none() || is_change;
+        if let Some(own) = own {
+            bundle.extend(own);
+        }
+        if keeps_published && let Some(published) = self.published {
+            bundle.extend(published.bundle.iter().cloned());
+        }
         let mut seen = BTreeMap::new();
         bundle.retain(|certificate| {
             let Ok(fields) = CertificateFields::read(certificate) else { return false };
@@ -225,7 +235,8 @@ pub fn plan_revocation_list(
     let signed_by = ca.fields().key;
     // The number must grow even if the last list was lost, so it is at least the number of seconds since 1970.
     let number = last.as_ref().map_or(0, |last| last.number.saturating_add(1)).max(now.as_second().unsigned_abs());
-    let last = last.filter(|it| it.signed_by == signed_by && now < saturating_add(it.signed_at, LIST_RENEWAL_INTERVAL));
+    let last =
+        last.filter(|last| last.signed_by == signed_by && now < saturating_add(last.signed_at, LIST_RENEWAL_INTERVAL));
     if let Some(last) = last.filter(|last| last.revocations == revocations) {
         return Ok(last);
     }

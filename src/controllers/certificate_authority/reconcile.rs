@@ -116,7 +116,7 @@ impl CaReconciler<'_> {
         )?;
         let CertificateContext { cluster, namespace, server_names, trust, .. } = self.context;
         // If a user has deleted a ConfigMap, the trust store still has its content.
-        let trusted = published.as_ref().and_then(|it| TrustedAuthorities::read(it).ok());
+        let trusted = published.as_ref().and_then(|config_map| TrustedAuthorities::read(config_map).ok());
         let trusted = trusted.or_else(|| trust.snapshot().authorities().cloned());
         let now = Timestamp::now();
         let plan = CaState::plan(secret.as_ref(), trusted.as_ref(), cluster.as_deref(), now);
@@ -143,7 +143,7 @@ impl CaReconciler<'_> {
 
     /// Passes the CA to the controller of agent certificates, which reconciles all agents if the CA has changed.
     fn set_signing_ca(&self, ca: Option<Arc<SigningCa>>) {
-        if self.context.ca.borrow().as_ref().map(|it| &it.trusted) != ca.as_ref().map(|it| &it.trusted) {
+        if self.context.ca.borrow().as_ref().map(|ca| &ca.trusted) != ca.as_ref().map(|ca| &ca.trusted) {
             self.context.ca.send_replace(ca);
         }
     }

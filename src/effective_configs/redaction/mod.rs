@@ -26,7 +26,8 @@ pub fn redact(text: &str, secrets: &[&SecretRedactor], max_bytes: usize) -> Resu
 /// Replaces the secrets in a parsed configuration. Its keys and its structure stay the same.
 fn redact_document(document: &mut Value, secrets: &[&SecretRedactor]) {
     replace_values(document, Sensitivity::Unknown, &mut |value, sensitivity| {
-        if (sensitivity == Sensitivity::Secret && !value.is_empty()) || value.contains("PRIVATE KEY-----") {
+        let is_secret = sensitivity == Sensitivity::Secret && !value.is_empty();
+        if is_secret || value.contains("PRIVATE KEY-----") {
             return Some(REDACTED.into());
         }
         let redacted = redact_words(&redact_urls(&secret_redactor::redact(secrets, value)));

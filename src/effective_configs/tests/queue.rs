@@ -69,13 +69,17 @@ impl Bench {
 
     /// Writes the text that is due, and returns the notifications.
     fn write(&mut self, attempt: WriteResult) -> Vec<Notification> {
-        let draft = self.queue.next(self.now).expect("a text that is due");
+        let NextText::Now(draft) = self.queue.next(self.now) else { panic!("no text is due") };
         notifications(self.queue.finish_write(&draft, attempt, self.now).results)
     }
 
     /// Returns when the next write is due, or `None` if there is none.
     fn next_due(&self) -> Option<Instant> {
-        self.queue.next(self.now).err().expect("nothing is due yet")
+        match self.queue.next(self.now) {
+            NextText::Now(_) => panic!("a text is due"),
+            NextText::At(due) => Some(due),
+            NextText::AfterEvent => None,
+        }
     }
 }
 
@@ -134,7 +138,7 @@ fn effective_configs_are_written_only_after_the_initial_list() {
         "another replica has written it"
     );
     bench.sees(InitDone);
-    assert!(bench.queue.next(bench.now) == Ok(draft(2)));
+    assert!(bench.queue.next(bench.now) == NextText::Now(Box::new(draft(2))));
     assert_eq!(bench.queue.stored().map(|kept| kept.len()), Some(1));
 }
 
@@ -188,7 +192,7 @@ fn one_namespace_fills_nine_tenths_of_the_queue_of_16_mib() {
         let result = bench.queue.submit(draft, agent(number), bench.now);
         assert_eq!(result == SubmitResult::QueueFull, number >= 58, "{number}: {result:?}");
     }
-    while let Ok(draft) = bench.queue.next(bench.now) {
+    while let NextText::Now(draft) = bench.queue.next(bench.now) {
         bytes += draft.size;
         let _ = bench.queue.finish_write(&draft, WriteResult::Done, bench.now);
     }

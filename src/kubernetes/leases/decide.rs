@@ -53,8 +53,10 @@ pub fn decide(
 ) -> LeaseOwnership {
     let identity = lease.holder_identity.as_deref().filter(|identity| !identity.is_empty());
     let Some(identity) = identity else { return LeaseOwnership::Held };
-    let is_mine = HolderIdentity::parse(identity)
-        .is_some_and(|holder| holder == *me || history == LeaseHistory::NeverHeld && holder.replica == me.replica);
+    let is_mine = HolderIdentity::parse(identity).is_some_and(|holder| {
+        let is_earlier_run = history == LeaseHistory::NeverHeld && holder.replica == me.replica;
+        holder == *me || is_earlier_run
+    });
     let duration = lease.lease_duration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
     let until = since + duration.map_or(LEASE_DURATION, Duration::from_secs);
     if is_mine || now >= until { LeaseOwnership::Held } else { LeaseOwnership::HeldByOther { until } }

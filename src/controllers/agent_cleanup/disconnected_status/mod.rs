@@ -8,7 +8,7 @@ use opamp::InstanceUid;
 use opamp_operator_api::{
     agent::{Access, Agent, AgentStatus},
     agent_fleet::EffectiveConfigDetail,
-    condition::{ConditionStatus, ConditionType, find},
+    condition::{ConditionType, is_true},
     enrollment::Approval,
     identity::Identity,
 };
@@ -87,8 +87,7 @@ fn match_again(
         attributes: attributes.as_ref(),
         namespace: Some(namespace),
     };
-    let is_matched =
-        find(&status.conditions, ConditionType::Matched).is_some_and(|it| it.status == ConditionStatus::True.as_str());
+    let is_matched = is_true(&status.conditions, ConditionType::Matched);
     // The Secret with the effective configuration is deleted together with the previous fleet.
     let without_secret = |status| disconnected::with_effective_config_detail(status, EffectiveConfigDetail::Hash);
     match fleets.select(&subject) {

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use opamp_operator_api::{agent::AgentSpec, enrollment::Enrollment};
+use opamp_operator_api::{agent::AgentSpec, condition::find, enrollment::Enrollment};
 use opamp_operator_core::{
     fixtures::fleet,
     fleets::{AnonymousNamespaces, Policy, fleet::FleetEntry},
