@@ -207,9 +207,11 @@ impl AgentAssignment {
     fn assigned(&self) -> Option<(&Arc<FleetEntry>, i64, Option<&MemberConnectionSettings>)> {
         let Some(Assignment::Matched(fleet, outcome)) = self.assignment.as_deref() else { return None };
         match outcome {
-            AssignmentOutcome::Offered { epoch, connection, .. }
-            | AssignmentOutcome::NotRendered { epoch, connection, .. }
-            | AssignmentOutcome::Withheld { epoch, connection, .. } => Some((fleet, *epoch, connection.as_ref())),
+            AssignmentOutcome::Offered { rollout_epoch: epoch, connection, .. }
+            | AssignmentOutcome::NotRendered { rollout_epoch: epoch, connection, .. }
+            | AssignmentOutcome::Withheld { rollout_epoch: epoch, connection, .. } => {
+                Some((fleet, *epoch, connection.as_ref()))
+            }
             AssignmentOutcome::NoRevision | AssignmentOutcome::NotLoaded => None,
         }
     }
@@ -312,9 +314,9 @@ fn urgency(previous: Option<&Assignment>, next: &Assignment) -> Option<Urgency> 
 fn shows_same(mut previous: AssignmentView, next: &AssignmentView) -> bool {
     if let (AssignmentView::Matched(previous), AssignmentView::Matched(next)) = (&mut previous, next)
         && let FleetOfferView::Offer { revision, .. } = &mut previous.offer
-        && let Some(next) = next.offer.revision().filter(|next| next.is_shown_by(revision.epoch))
+        && let Some(next) = next.offer.revision().filter(|next| next.is_shown_by(revision.rollout_epoch))
     {
-        (revision.epoch, revision.attempt) = (next.epoch, next.attempt);
+        (revision.rollout_epoch, revision.attempt) = (next.rollout_epoch, next.attempt);
     }
     previous == *next
 }
@@ -336,11 +338,11 @@ fn view(assignment: &Assignment) -> AssignmentView {
         AssignmentOutcome::NoRevision | AssignmentOutcome::NotLoaded | AssignmentOutcome::Withheld { .. } => {
             FleetOfferView::NoRevision
         }
-        AssignmentOutcome::Offered { revision: hash, epoch, offer, .. } => FleetOfferView::Offer {
+        AssignmentOutcome::Offered { revision: hash, rollout_epoch: epoch, offer, .. } => FleetOfferView::Offer {
             revision: revision(hash, epoch),
             remote_config: offer.remote_config.as_ref().map(|config| config.hash),
         },
-        AssignmentOutcome::NotRendered { reason, revision: hash, epoch, message, .. } => {
+        AssignmentOutcome::NotRendered { reason, revision: hash, rollout_epoch: epoch, message, .. } => {
             FleetOfferView::NotRendered { reason: *reason, revision: revision(hash, epoch), message: message.clone() }
         }
     };

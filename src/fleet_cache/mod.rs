@@ -128,8 +128,8 @@ impl FleetCache {
         self.synced.subscribe()
     }
 
-    /// Requests to read a fleet again. This is needed if an agent was already served a later epoch than this replica
-    /// knows.
+    /// Requests to read a fleet again. This is needed if an agent was already served a later rollout epoch than
+    /// this replica knows.
     pub fn request_refresh(&self, namespace: &str, name: &str) {
         if self.refresh_requests.try_send(ObjectKey::new(namespace, name)).is_err() {
             tracing::debug!(namespace, fleet = name, "refresh queue is full; waiting for the watch instead");

@@ -320,7 +320,7 @@ async fn loads_credentials_at_start_and_follows_their_rotation() {
     synced(&handle).await;
     assert_eq!(token_of(&handle, "edge").as_deref(), Some(&b"first-canary"[..]));
     let epoch = |handle: &FleetCache| match &handle.load().fleet("telemetry", "edge").unwrap().offering {
-        Offering::Revisions(revisions) => revisions.epoch,
+        Offering::Revisions(revisions) => revisions.rollout_epoch,
         Offering::NoRevision | Offering::NotLoaded => panic!("it has a revision"),
     };
     let before = epoch(&handle);

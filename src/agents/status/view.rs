@@ -278,7 +278,7 @@ pub mod tests {
     }
 
     pub(in crate::agents) fn revision() -> OfferedRevision {
-        OfferedRevision { hash: "3f9a1c2b07".into(), fleet_uid: "fleet-uid".into(), epoch: 12, attempt: 0 }
+        OfferedRevision { hash: "3f9a1c2b07".into(), fleet_uid: "fleet-uid".into(), rollout_epoch: 12, attempt: 0 }
     }
 
     /// Returns a connected collector of fleet `edge` that has reported only its description and capabilities.

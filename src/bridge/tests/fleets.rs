@@ -80,15 +80,15 @@ impl FleetBuilder for FleetEntry {
         let created = Timestamp::from_second(self.history.len().try_into().unwrap()).unwrap();
         self.history.push((revision.hash().to_string(), created));
         let loaded = Arc::new(LoadedRevision::new(revision.hash(), revision));
-        let epoch = match &self.offering {
-            Offering::Revisions(revisions) => revisions.epoch + 1,
+        let rollout_epoch = match &self.offering {
+            Offering::Revisions(revisions) => revisions.rollout_epoch + 1,
             Offering::NoRevision | Offering::NotLoaded => 1,
         };
         let revisions = Revisions {
             current: Some(Arc::clone(&loaded)),
             update: Some(loaded),
             threshold: Threshold::All,
-            epoch,
+            rollout_epoch,
             attempt: None,
         };
         Self { offering: Offering::Revisions(revisions), ..self }

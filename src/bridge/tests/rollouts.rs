@@ -23,8 +23,11 @@ fn rolling(attempt: i64, epoch: i64, threshold: Threshold) -> Vec<FleetEntry> {
     let edge = fleet("telemetry", "edge");
     let [current, update] = ["current", "update"].map(|text| edge.clone().giving(text).revisions().next().cloned());
     let attempt =
-        Some(Arc::new(RolloutAttempt { epoch: attempt, started_at: opamp_server::now().wall, selector: None }));
-    vec![FleetEntry { offering: Offering::Revisions(Revisions { current, update, threshold, epoch, attempt }), ..edge }]
+        Some(Arc::new(RolloutAttempt { rollout_epoch: attempt, started_at: opamp_server::now().wall, selector: None }));
+    vec![FleetEntry {
+        offering: Offering::Revisions(Revisions { current, update, threshold, rollout_epoch: epoch, attempt }),
+        ..edge
+    }]
 }
 
 #[tokio::test(start_paused = true)]

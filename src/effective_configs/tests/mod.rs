@@ -56,7 +56,7 @@ pub(super) fn fleet_with_secret(content: &'static str) -> FleetEntry {
         current: Some(Arc::clone(&loaded)),
         update: Some(loaded),
         threshold: Threshold::All,
-        epoch: 1,
+        rollout_epoch: 1,
     }))
 }
 

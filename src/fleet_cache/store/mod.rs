@@ -267,14 +267,14 @@ impl StoredFleet {
             None => Some(None),
             Some(hash) => self.loaded.get(hash).cloned().map(Some),
         };
-        let RevisionReferences { current, update, threshold, epoch, attempt } = &self.referenced;
+        let RevisionReferences { current, update, threshold, rollout_epoch, attempt } = &self.referenced;
         let offering = match (loaded(current), loaded(update)) {
             (Some(None), Some(None)) => Offering::NoRevision,
             (Some(current), Some(update)) => Offering::Revisions(Revisions {
                 current,
                 update,
                 threshold: *threshold,
-                epoch: *epoch,
+                rollout_epoch: *rollout_epoch,
                 attempt: attempt.clone(),
             }),
             (None, _) | (_, None) => match &self.entry.offering {

@@ -53,7 +53,7 @@ fn insert(store: &mut FleetStore, name: &str) -> Result<(), RevisionMismatch> {
 fn served(store: &FleetStore) -> Option<(RevisionHash, i64)> {
     match &store.fleets.iter().next()?.1.entry.offering {
         Offering::NoRevision | Offering::NotLoaded => None,
-        Offering::Revisions(revisions) => Some((revisions.current.as_ref()?.hash(), revisions.epoch)),
+        Offering::Revisions(revisions) => Some((revisions.current.as_ref()?.hash(), revisions.rollout_epoch)),
     }
 }
 

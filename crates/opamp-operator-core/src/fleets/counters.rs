@@ -228,7 +228,8 @@ mod tests {
 
     fn counters(agents: Vec<Value>) -> FleetCounters {
         let (current, update) = (Some("3f9a1c2b07".into()), Some("77aa0e1944".into()));
-        let offered = RevisionReferences { current, update, threshold: Threshold::All, epoch: 2, attempt: None };
+        let offered =
+            RevisionReferences { current, update, threshold: Threshold::All, rollout_epoch: 2, attempt: None };
         let mut members = group_by_fleet(summaries(agents));
         count(&members.remove(&ObjectKey::new("telemetry", "edge")).unwrap_or_default(), "edge-uid", &offered, NOW)
     }

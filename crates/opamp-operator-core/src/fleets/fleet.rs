@@ -174,7 +174,7 @@ pub struct Revisions<R = Arc<LoadedRevision>> {
     /// The progress of the rollout.
     pub threshold: Threshold,
     /// The fleet's `status.rollout.epoch`. It increases with every decision about which revisions agents receive.
-    pub epoch: i64,
+    pub rollout_epoch: i64,
     /// The last attempt to roll out the update revision.
     pub attempt: Option<Arc<RolloutAttempt>>,
 }
@@ -182,8 +182,8 @@ pub struct Revisions<R = Arc<LoadedRevision>> {
 /// The part of `status.rollout` that stays the same during an attempt.
 #[derive(Debug, Eq, PartialEq)]
 pub struct RolloutAttempt {
-    /// The fleet's epoch at the start.
-    pub epoch: i64,
+    /// The fleet's rollout epoch at the start.
+    pub rollout_epoch: i64,
     /// When the attempt started.
     pub started_at: Timestamp,
     /// Selects the agents that come first.
@@ -228,13 +228,13 @@ impl RevisionReferences {
         let rollout = status.and_then(|status| status.rollout.as_ref());
         let attempt = rollout.and_then(|rollout| {
             let (started_at, selector) = (rollout.started_at.as_ref()?.0, rollout.selector.clone());
-            Some(Arc::new(RolloutAttempt { epoch: rollout.attempt, started_at, selector }))
+            Some(Arc::new(RolloutAttempt { rollout_epoch: rollout.attempt, started_at, selector }))
         });
         Self {
             current: status.and_then(|status| status.current_revision.clone()),
             update: status.and_then(|status| status.update_revision.clone()),
             threshold: rollout.map_or(Threshold::All, Threshold::of),
-            epoch: rollout.map_or(0, |rollout| rollout.epoch),
+            rollout_epoch: rollout.map_or(0, |rollout| rollout.epoch),
             attempt,
         }
     }
@@ -453,8 +453,13 @@ mod tests {
         let mut fleet = AgentFleet::new("edge", serde_json::from_value(json!({"selector": {}})).unwrap());
         (fleet.metadata.namespace, fleet.metadata.uid) = (Some("telemetry".into()), Some("uid".into()));
         let (current, update) = (with_secret(b"old-canary"), with_secret(b"new-canary"));
-        let offering =
-            Offering::Revisions(Revisions { current, update, threshold: Threshold::Below(0), epoch: 1, attempt: None });
+        let offering = Offering::Revisions(Revisions {
+            current,
+            update,
+            threshold: Threshold::Below(0),
+            rollout_epoch: 1,
+            attempt: None,
+        });
         let fleet = FleetEntry::new(&fleet, offering).unwrap();
         assert_eq!(fleet.redact("old-canary, new-canary, other"), "[redacted], [redacted], other");
         let value = Credential { kind: CredentialKind::Value, value: "Bearer token-canary".into() };
@@ -473,7 +478,7 @@ mod tests {
     fn revision_references_contain_no_duplicates() {
         let rollout = json!({"phase": "Completed", "epoch": 3, "threshold": "0x10"});
         let both = named(json!({"currentRevision": "a", "updateRevision": "b", "rollout": rollout}));
-        assert_eq!((both.threshold, both.epoch), (Threshold::Below(16), 3));
+        assert_eq!((both.threshold, both.rollout_epoch), (Threshold::Below(16), 3));
         assert_eq!(both.distinct().collect::<Vec<_>>(), ["a", "b"]);
         let same = named(json!({"currentRevision": "a", "updateRevision": "a"}));
         assert_eq!(same.distinct().collect::<Vec<_>>(), ["a"]);

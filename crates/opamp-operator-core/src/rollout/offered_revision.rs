@@ -20,8 +20,8 @@ pub struct OfferedRevision {
     pub hash: String,
     /// The `metadata.uid` of the fleet.
     pub fleet_uid: String,
-    /// The fleet's epoch.
-    pub epoch: i64,
+    /// The fleet's rollout epoch.
+    pub rollout_epoch: i64,
     /// The attempt that rolls the revision out, or 0 if it is not the fleet's update revision.
     pub attempt: i64,
 }
@@ -36,19 +36,19 @@ pub struct AgentNews {
 }
 
 impl OfferedRevision {
-    /// Describes a revision that this fleet offers in this epoch.
+    /// Describes a revision that this fleet offers in this rollout epoch.
     #[must_use]
-    pub fn new(fleet: &FleetEntry, revision: RevisionHash, epoch: i64) -> Self {
+    pub fn new(fleet: &FleetEntry, revision: RevisionHash, rollout_epoch: i64) -> Self {
         let hash = revision.short();
-        let attempt = fleet.attempt_of(&hash).map_or(0, |attempt| attempt.epoch);
-        Self { hash, fleet_uid: fleet.uid.clone(), epoch, attempt }
+        let attempt = fleet.attempt_of(&hash).map_or(0, |attempt| attempt.rollout_epoch);
+        Self { hash, fleet_uid: fleet.uid.clone(), rollout_epoch, attempt }
     }
 
-    /// Returns whether a status that shows this revision of this fleet, with this epoch, is still correct. The status
-    /// keeps its epoch within an attempt. Otherwise each step of a rollout would write the status of all members.
+    /// Returns whether a status that shows this revision of this fleet and this rollout epoch is still correct.
+    /// The status keeps its rollout epoch within an attempt. Otherwise each step would write the status of all members.
     #[must_use]
-    pub fn is_shown_by(&self, epoch: i64) -> bool {
-        (self.attempt..=self.epoch).contains(&epoch)
+    pub fn is_shown_by(&self, rollout_epoch: i64) -> bool {
+        (self.attempt..=self.rollout_epoch).contains(&rollout_epoch)
     }
 
     /// Returns the next `status.revision` of an agent that is offered this revision.
@@ -70,7 +70,7 @@ impl OfferedRevision {
         AssignedRevision {
             hash: self.hash.clone(),
             fleet_uid: self.fleet_uid.clone(),
-            epoch: self.epoch,
+            epoch: self.rollout_epoch,
             since: Some(Time(now)),
             ..AssignedRevision::default()
         }

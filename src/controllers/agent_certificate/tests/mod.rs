@@ -158,7 +158,7 @@ fn fleet(certificate: RevisionCertificate) -> FleetEntry {
     let revision = Revision { opamp: Some(settings), ..Revision::default() };
     let loaded = Arc::new(LoadedRevision::new(revision.hash(), revision));
     let revisions =
-        Revisions { current: Some(loaded), update: None, threshold: Threshold::All, epoch: 1, attempt: None };
+        Revisions { current: Some(loaded), update: None, threshold: Threshold::All, rollout_epoch: 1, attempt: None };
     FleetEntry {
         uid: "fleet-uid".into(),
         enrollment: serde_json::from_value(json!({"certificates": {"duration": "10m", "renewBefore": "200s"}}))

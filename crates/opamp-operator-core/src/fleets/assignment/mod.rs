@@ -72,8 +72,8 @@ pub enum AssignmentOutcome {
     Offered {
         /// The hash of the revision.
         revision: RevisionHash,
-        /// The fleet's epoch when it assigned the revision.
-        epoch: i64,
+        /// The fleet's rollout epoch when it assigned the revision.
+        rollout_epoch: i64,
         /// The offer.
         offer: Offer,
         /// The connection settings. `None` leaves the agent's connection unchanged.
@@ -85,8 +85,8 @@ pub enum AssignmentOutcome {
         reason: AgentReason,
         /// The hash of the revision.
         revision: RevisionHash,
-        /// The fleet's epoch when it assigned the revision.
-        epoch: i64,
+        /// The fleet's rollout epoch when it assigned the revision.
+        rollout_epoch: i64,
         /// The error, with the `RemoteConfig`, the file and the location.
         message: String,
         /// The connection settings. They are offered regardless of the error.
@@ -97,8 +97,8 @@ pub enum AssignmentOutcome {
     Withheld {
         /// The hash of the revision.
         revision: RevisionHash,
-        /// The fleet's epoch when it assigned the revision.
-        epoch: i64,
+        /// The fleet's rollout epoch when it assigned the revision.
+        rollout_epoch: i64,
         /// The affected file and the reason.
         message: String,
         /// The connection settings. They are offered regardless of the error.
@@ -213,7 +213,7 @@ impl FleetSnapshot {
             return AssignmentOutcome::NoRevision;
         };
         let Some(files) = files(loaded, attributes) else { return AssignmentOutcome::NotLoaded };
-        let (revision, epoch) = (loaded.hash(), revisions.epoch);
+        let (revision, rollout_epoch) = (loaded.hash(), revisions.rollout_epoch);
         let connection = loaded.settings().map(|settings| MemberConnectionSettings {
             settings: Arc::clone(settings),
             credentials: fleet.credentials.clone(),
@@ -222,26 +222,26 @@ impl FleetSnapshot {
         match files.offer.clone() {
             Ok(remote_config) => AssignmentOutcome::Offered {
                 revision,
-                epoch,
+                rollout_epoch,
                 offer: Offer { remote_config, ..Offer::default() },
                 connection,
             },
             Err(error @ OfferError::Template(_)) => AssignmentOutcome::NotRendered {
                 reason: AgentReason::TemplateFailed,
                 revision,
-                epoch,
+                rollout_epoch,
                 message: error.to_string(),
                 connection,
             },
             Err(error @ OfferError::OverBudget(_)) => AssignmentOutcome::NotRendered {
                 reason: AgentReason::OfferOverBudget,
                 revision,
-                epoch,
+                rollout_epoch,
                 message: error.to_string(),
                 connection,
             },
             Err(error @ (OfferError::FileNameClash(_) | OfferError::SecretsNeedTls(_))) => {
-                AssignmentOutcome::Withheld { revision, epoch, message: error.to_string(), connection }
+                AssignmentOutcome::Withheld { revision, rollout_epoch, message: error.to_string(), connection }
             }
         }
     }

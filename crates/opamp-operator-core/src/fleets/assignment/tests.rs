@@ -156,7 +156,7 @@ fn offering(
         current: current.cloned(),
         update: update.cloned(),
         threshold,
-        epoch: 7,
+        rollout_epoch: 7,
         attempt: None,
     })
 }
@@ -181,8 +181,8 @@ fn threshold_selects_current_or_update_revision() {
         ("first one, not begun", offering(None, Some(&update), Threshold::Below(0)), None),
     ] {
         let given = match outcome(offering) {
-            AssignmentOutcome::Offered { revision, epoch, offer, connection: _ } => {
-                assert_eq!(epoch, 7);
+            AssignmentOutcome::Offered { revision, rollout_epoch, offer, connection: _ } => {
+                assert_eq!(rollout_epoch, 7);
                 assert!(offer.remote_config.is_some());
                 Some(revision)
             }
@@ -232,11 +232,11 @@ fn assignment_reports_why_no_remote_config_is_offered() {
     assert!(matches!(outcome(Offering::NotLoaded), AssignmentOutcome::NotLoaded));
     assert!(matches!(
         outcome(offering(Some(&failing), None, Threshold::All)),
-        AssignmentOutcome::NotRendered { epoch: 7, .. }
+        AssignmentOutcome::NotRendered { rollout_epoch: 7, .. }
     ));
     assert!(matches!(
         outcome(offering(Some(&secret), None, Threshold::All)),
-        AssignmentOutcome::Withheld { epoch: 7, .. }
+        AssignmentOutcome::Withheld { rollout_epoch: 7, .. }
     ));
 }
 
@@ -247,7 +247,7 @@ proptest! {
         let update = loaded("update", TemplateMode::Disabled, ContentOrigin::Inline);
         let uid = InstanceUid::from_wire(&uid).unwrap();
         let at = |threshold| {
-            let revisions = Revisions { current: Some(current.clone()), update: Some(update.clone()), threshold, epoch: 1, attempt: None };
+            let revisions = Revisions { current: Some(current.clone()), update: Some(update.clone()), threshold, rollout_epoch: 1, attempt: None };
             revisions.for_agent(&uid, |_| None, "fleet", |it| it.hash().short()).map(|revision| revision.hash())
         };
         let (low, high) = (Threshold::Below(low.min(high)), Threshold::Below(low.max(high)));
