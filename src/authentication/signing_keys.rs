@@ -83,14 +83,8 @@ fn is_signed(token: &str, keys: &JwkSet) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        convert::Infallible,
-        sync::atomic::{AtomicUsize, Ordering},
-    };
-
+    use fake_api_server::{ApiServer, Reaction};
     use futures::FutureExt as _;
-    use http::Response;
-    use kube::client::Body;
 
     use super::*;
 
@@ -102,13 +96,13 @@ mod tests {
 
     /// Returns keys whose API server fails this many times first.
     fn keys_after_failures(failures: usize) -> SigningKeys {
-        const KEYS: &[u8] = br#"{"keys": [{"kty": "oct", "kid": "one", "k": "c2VjcmV0"}]}"#;
-        let requests = Arc::new(AtomicUsize::new(0));
-        let answer = move |_: Request<Body>| {
-            let status = if requests.fetch_add(1, Ordering::Relaxed) < failures { 500 } else { 200 };
-            async move { Ok::<_, Infallible>(Response::builder().status(status).body(Body::from(KEYS.to_vec())).unwrap()) }
-        };
-        SigningKeys::new(Client::new(tower::service_fn(answer), "default"))
+        let server = ApiServer::default();
+        for _ in 0..failures {
+            server.once(|_| true, Reaction::fail(500));
+        }
+        let keys = serde_json::json!({"keys": [{"kty": "oct", "kid": "one", "k": "c2VjcmV0"}]});
+        server.whenever(|request| request.path == PATH, Reaction::Answer(keys));
+        SigningKeys::new(server.client())
     }
 
     #[tokio::test(start_paused = true)]

@@ -46,9 +46,8 @@ async fn list(client: &Client, namespace: &str) -> kube::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use http::{Request, Response};
-    use kube::client::Body;
-    use serde_json::json;
+    use fake_api_server::{ApiServer, Reaction};
+    use opamp_operator_api::crds;
 
     use super::*;
 
@@ -60,12 +59,9 @@ mod tests {
             ("another error", "/bank/", 503, &[]),
             ("the server forbids everything", "/", 403, &[]),
         ] {
-            let answer = move |request: Request<Body>| {
-                let code = if request.uri().path().contains(path) { code } else { 200 };
-                let body = json!({"code": code, "metadata": {}, "items": []}).to_string();
-                std::future::ready(Response::builder().status(code).body(Body::from(body.into_bytes())))
-            };
-            let client = Client::new(tower::service_fn(answer), "");
+            let server = ApiServer::with_kinds(crds::all());
+            server.whenever(move |request| request.path.contains(path), Reaction::fail(code));
+            let client = server.client();
             let forbidden = forbidden_namespaces(&client, &["shop".into(), "bank".into()], "opamp-system").await;
             assert_eq!(Vec::from_iter(forbidden), expected, "{case}");
         }

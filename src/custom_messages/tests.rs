@@ -1,11 +1,11 @@
 //! Requests to a real HTTPS server, which acts as a sink or as another replica.
 
-use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use fake_api_server::ApiServer;
 use http::{HeaderMap, Request, Response};
-use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use kube::{Api, Client};
@@ -65,24 +65,24 @@ impl EchoServer {
 
     /// Returns a client whose API server has the objects for this server, and the notes of the published events.
     fn api_server(&self) -> (Client, mpsc::Receiver<String>) {
-        let objects = json!({
-            "ca": {"data": {"own": self.pem, "other": certificate().1, "large": "#".repeat(300_000)}},
-            "token": {"data": {"header": BASE64_STANDARD.encode("Bearer canary"), "large": "YWFh".repeat(3_000)}},
-            "opamp-replica-b": {"metadata": {"annotations": {"opamp.dev/messages-address": self.address}}},
-        });
+        let server = ApiServer::default();
+        let named = |name: &str| json!({"namespace": "shop", "name": name});
+        let authorities = json!({"own": self.pem, "other": certificate().1, "large": "#".repeat(300_000)});
+        server.put("configmaps", json!({"metadata": named("ca"), "data": authorities}));
+        let headers = json!({"header": BASE64_STANDARD.encode("Bearer canary"), "large": "YWFh".repeat(3_000)});
+        server.put("secrets", json!({"metadata": named("token"), "data": headers}));
+        let mut replica = named("opamp-replica-b");
+        replica["annotations"] = json!({"opamp.dev/messages-address": self.address});
+        server.put("leases", json!({"metadata": replica}));
+
         let (sender, notes) = mpsc::channel(9);
-        let service = tower::service_fn(move |request: Request<kube::client::Body>| {
-            let (object, sender) =
-                (objects[request.uri().path().rsplit('/').next().unwrap()].to_string(), sender.clone());
-            async move {
-                if let Ok(event) = serde_json::from_slice::<Value>(&request.into_body().collect_bytes().await.unwrap())
-                {
-                    sender.try_send(event["note"].to_string()).unwrap();
-                }
-                Ok::<_, Infallible>(Response::new(Full::<Bytes>::from(object)))
+        server.intercept(move |request| {
+            if request.resource == "events" {
+                sender.try_send(request.body["note"].to_string()).unwrap();
             }
+            None
         });
-        (Client::new(service, "shop"), notes)
+        (server.client(), notes)
     }
 
     fn sink(&self) -> Value {
@@ -228,7 +228,7 @@ async fn token_is_forwarded_only_to_a_server_with_the_operators_certificate() {
     let request = Request::post("/").header("ce-type", "pause").header("authorization", "Bearer canary");
     let (head, ()) = request.body(()).unwrap().into_parts();
     for (own, expected) in [(certificate().0, 0), (Arc::clone(&server.certificate), 1)] {
-        let replicas = ReplicaClient::new(Api::default_namespaced(server.api_server().0), Some(own)).unwrap();
+        let replicas = ReplicaClient::new(Api::namespaced(server.api_server().0, "shop"), Some(own)).unwrap();
         let result = replicas.forward("b", &head, Bytes::new()).await;
         assert_eq!((usize::from(result.is_ok()), server.requests.lock().len()), (expected, expected));
     }

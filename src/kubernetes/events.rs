@@ -68,41 +68,20 @@ impl Publisher {
 
 #[cfg(test)]
 mod tests {
-    use std::{convert::Infallible, sync::Arc};
-
-    use http::{Request, Response};
-    use http_body_util::{BodyExt, Full};
-    use kube::client::Body;
-    use parking_lot::Mutex;
-    use serde_json::Value;
+    use fake_api_server::{ApiServer, Request};
 
     use super::*;
 
-    /// Returns a publisher whose API server accepts all events, and the requests to that server: method and note.
-    fn publisher() -> (Publisher, Arc<Mutex<Vec<String>>>) {
-        let requests = Arc::<Mutex<Vec<String>>>::default();
-        let received = Arc::clone(&requests);
-        let service = tower::service_fn(move |request: Request<Body>| {
-            let received = Arc::clone(&received);
-            async move {
-                let (parts, body) = request.into_parts();
-                let body = body.collect().await.unwrap().to_bytes();
-                let event: Value = serde_json::from_slice(&body).unwrap();
-                received.lock().push(format!("{} {}", parts.method, event["note"].as_str().unwrap()));
-                Ok::<_, Infallible>(Response::new(Full::new(body)))
-            }
-        });
-        (Publisher::new(Client::new(service, "default"), "replica-0"), requests)
-    }
-
     #[tokio::test]
     async fn each_transition_is_published_with_its_own_note() {
-        let (publisher, requests) = publisher();
+        let server = ApiServer::default();
+        let publisher = Publisher::new(server.client(), "replica-0");
         let fleet = ObjectReference { name: Some("edge".into()), namespace: Some("t".into()), ..Default::default() };
         for note in ["first", "second"] {
             let event = Transition { severity: Severity::Normal, reason: "RevisionCreated", note: note.into() };
             publisher.publish(&fleet, vec![event]).await;
         }
-        assert_eq!(*requests.lock(), ["POST first", "POST second"]);
+        let describe = |request: &Request| format!("{} {}", request.method, request.body["note"].as_str().unwrap());
+        assert_eq!(server.requests().iter().map(describe).collect::<Vec<_>>(), ["POST first", "POST second"]);
     }
 }

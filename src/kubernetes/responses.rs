@@ -170,11 +170,9 @@ fn take<'a, T: serde::Deserialize<'a>>(fields: &mut Fields<'a>, name: &str) -> s
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
+    use fake_api_server::ApiServer;
     use k8s_openapi::api::core::v1::ConfigMap;
     use kube::{Api, api::ListParams};
-    use parking_lot::Mutex;
     use serde_json::{Value, json};
 
     use super::*;
@@ -208,19 +206,16 @@ mod tests {
 
     #[tokio::test]
     async fn asks_for_fewer_objects_until_a_page_is_small_enough() {
-        let limits = Arc::new(Mutex::new(Vec::new()));
-        let asked = Arc::clone(&limits);
-        let server = tower::service_fn(move |request: Request<Body>| {
-            let limit: usize = parameter(request.uri(), "limit").unwrap().parse().unwrap();
-            asked.lock().push(limit);
-            let items = vec![json!({"metadata": {}, "data": {"a": "b".repeat(400_000)}}); limit.min(20)];
-            let page = json!({"metadata": {}, "items": items}).to_string();
-            async { Ok::<_, Infallible>(Response::new(Body::from(page.into_bytes()))) }
-        });
-        let api: Api<ConfigMap> = Api::namespaced(pruning(Client::new(server, "")), "shop");
+        let server = ApiServer::default();
+        for number in 0..20 {
+            let metadata = json!({"namespace": "shop", "name": format!("large-{number}")});
+            server.put("configmaps", json!({"metadata": metadata, "data": {"a": "b".repeat(400_000)}}));
+        }
+        let api: Api<ConfigMap> = Api::namespaced(pruning(server.client()), "shop");
         for _page in 0..2 {
             assert_eq!(api.list(&ListParams::default().limit(500)).await.unwrap().items.len(), 7);
         }
-        assert_eq!(*limits.lock(), [500, 500 / 8, 500 / 64, 500 / 64]);
+        let limits: Vec<usize> = server.requests().iter().map(|it| it.query["limit"].parse().unwrap()).collect();
+        assert_eq!(limits, [500, 500 / 8, 500 / 64, 500 / 64]);
     }
 }

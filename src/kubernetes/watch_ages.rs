@@ -87,14 +87,16 @@ impl Collector for WatchAges {
 
 #[cfg(test)]
 mod tests {
+    use fake_api_server::{ApiServer, Reaction};
     use prometheus_client::{encoding::text::encode, registry::Registry};
     use tokio::time::advance;
 
     use super::*;
 
     fn server(status: u16) -> Client {
-        let answer = move |_| std::future::ready(http::Response::builder().status(status).body(Body::empty()));
-        Client::new(tower::service_fn(answer), "")
+        let server = ApiServer::default();
+        server.whenever(move |_| status != 200, Reaction::fail(status));
+        server.client()
     }
 
     async fn request(client: &Client, query: &str) {

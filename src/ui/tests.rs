@@ -1,9 +1,10 @@
 use std::{sync::Arc, time::Duration};
 
-use http::{Method, Request, Response};
+use fake_api_server::ApiServer;
+use http::{Method, Request};
 use http_body_util::BodyExt as _;
-use kube::{Client, client::Body};
-use opamp_operator_api::agent_fleet::AgentFleet;
+use kube::CustomResourceExt as _;
+use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet};
 use opamp_operator_core::fleets::{
     FleetEntry, FleetSnapshot, Policy,
     fleet::{Offering, RevisionReferences},
@@ -215,15 +216,12 @@ async fn viewers_share_one_overview_that_merges_the_changes_of_250_ms() {
 
 #[tokio::test]
 async fn only_opening_an_agent_reads_from_the_api_server() {
-    let (sender, requests) = std::sync::mpsc::channel();
-    let api_server = tower::service_fn(move |request: Request<Body>| {
-        sender.send(request.method().clone()).unwrap();
-        std::future::ready(Response::builder().body(Body::from(applied(1).to_string().into_bytes())))
-    });
+    let api_server = ApiServer::with_kinds([Agent::crd()]);
+    api_server.put("agents", applied(1));
     let server = Arc::new(UiServer {
         feed: OverviewFeed::default(),
         fleet_cache: FleetCache::fixed(Vec::new(), Policy::default()),
-        client: Client::new(api_server, ""),
+        client: api_server.client(),
         requests: ApiRequests::new(RateLimits::default()),
         ages: WatchAges::default(),
     });
@@ -234,6 +232,7 @@ async fn only_opening_an_agent_reads_from_the_api_server() {
         let request = request.header("host", "localhost").body(axum::body::Body::empty()).unwrap();
         let mut response = tower::ServiceExt::oneshot(Arc::clone(&server).router(), request).await.unwrap();
         assert!(format!("{:?}", response.frame().await).contains("host-1"));
-        assert_eq!(requests.try_iter().collect::<Vec<_>>(), expected);
+        let methods: Vec<_> = api_server.take_requests().into_iter().map(|request| request.method).collect();
+        assert_eq!(methods, expected);
     }
 }

@@ -111,23 +111,18 @@ fn merge(lists: &NameLists, stored: &BTreeMap<String, String>) -> Option<BTreeMa
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
-    use http::Response;
-    use kube::client::Body;
+    use fake_api_server::{ApiServer, Reaction};
 
     use super::*;
     use crate::kubernetes::RateLimits;
 
     #[tokio::test(start_paused = true)]
     async fn forgets_a_deleted_namespace() {
-        let not_found = tower::service_fn(|_| async {
-            let body = Body::from(br#"{"status": "Failure", "reason": "NotFound", "code": 404}"#.to_vec());
-            Ok::<_, Infallible>(Response::builder().status(404).body(body).unwrap())
-        });
+        let server = ApiServer::default();
+        server.whenever(|request| request.namespace == "gone", Reaction::fail(404));
         let (names, requests) = (ComponentNames::default(), ApiRequests::new(RateLimits::default()));
         insert(names.namespaces.lock().entry("gone".into()).or_default(), &"a".into());
-        timeout(2 * RESTORE_INTERVAL, names.run(&Client::new(not_found, ""), &requests)).await.unwrap_err();
+        timeout(2 * RESTORE_INTERVAL, names.run(&server.client(), &requests)).await.unwrap_err();
         assert!(names.namespaces.lock().is_empty());
     }
 

@@ -207,13 +207,13 @@ async fn authenticates_only_service_account_tokens_that_a_fleet_accepts() {
     let rs256 = json!({"alg": "RS256"});
     let known = |namespace: &str, audience: &str| {
         let token = account_token(namespace, "collector", audience);
-        bench.server.know(&token, &format!("system:serviceaccount:{namespace}:collector"), &[audience]);
+        bench.reviews.know(&token, &format!("system:serviceaccount:{namespace}:collector"), &[audience]);
         bearer(&token)
     };
     let lied = account_token("telemetry", "liar", "opamp.dev");
-    bench.server.know(&lied, "system:serviceaccount:telemetry:other", &["vault"]);
+    bench.reviews.know(&lied, "system:serviceaccount:telemetry:other", &["vault"]);
     let user = account_token("telemetry", "user", "opamp.dev");
-    bench.server.know(&user, "kubernetes-admin", &["opamp.dev"]);
+    bench.reviews.know(&user, "kubernetes-admin", &["opamp.dev"]);
     let unsigned = account_token("telemetry", "collector", "opamp.dev").rsplit_once('.').unwrap().0.to_owned() + ".";
     let cases = vec![
         ("of the namespace", known("telemetry", "opamp.dev"), "serviceaccount:telemetry/collector"),
@@ -235,7 +235,7 @@ async fn authenticates_only_service_account_tokens_that_a_fleet_accepts() {
         ("the API server says a user", bearer(&user), "401"),
     ];
     answers(&bench, cases).await;
-    let asked: Vec<_> = bench.server.reviews();
+    let asked: Vec<_> = bench.reviews.take_audiences();
     assert_eq!(asked.len(), 8, "two that are good, four with a wrong signature, two that lie: {asked:?}");
 }
 
@@ -282,8 +282,10 @@ async fn log_contains_no_credentials() {
     ] {
         bench.authenticate(&client).await;
     }
-    bench.server.put(token_secret("telemetry", "edge", None, &json!({"token": "canary with a space in it"})));
-    bench.server.review(super::api_server::Reviewing::Failing(500));
+    bench
+        .server
+        .put("secrets", token_secret("telemetry", "edge", None, &json!({"token": "canary with a space in it"})));
+    bench.reviews.set(super::token_reviews::Reviewing::Failing(500));
     bench.authenticate(&bearer(&account_token("telemetry", "other", "opamp.dev"))).await;
     tokio::time::sleep(std::time::Duration::from_secs(30)).await;
     drop(listening);

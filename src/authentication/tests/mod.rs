@@ -1,15 +1,16 @@
 //! Tests authentication as a whole against an in-memory API server.
 
-mod api_server;
 mod attacks;
 mod certificates;
 mod client_cas;
 mod reviews;
 mod sessions;
+mod token_reviews;
 
 use std::{io, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use fake_api_server::ApiServer;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use opamp_operator_api::agent_fleet::AgentFleet;
 use opamp_operator_core::fleets::{AnonymousNamespaces, FleetEntry, Policy, fleet::Offering};
@@ -23,7 +24,7 @@ use tracing::{
     subscriber::{DefaultGuard, NoSubscriber},
 };
 
-use self::api_server::ApiServer;
+use self::token_reviews::TokenReviews;
 use super::{Authenticator, service_account::tests::token as jwt};
 use crate::{
     authentication::principal::Principal,
@@ -58,6 +59,7 @@ fn secret(namespace: &str, name: &str, kind: &str, labels: &Value, data: &Value)
 /// A running authenticator with its dependencies.
 struct TestAuthenticator {
     server: ApiServer,
+    reviews: TokenReviews,
     authenticator: Arc<Authenticator>,
     fleet_cache: Arc<FleetCache>,
     trust: TrustStore,
@@ -67,8 +69,9 @@ struct TestAuthenticator {
 impl TestAuthenticator {
     /// Starts an authenticator with these fleets and Secrets. Anonymous agents are allowed in the namespace `open`.
     async fn new(fleets: Vec<Arc<FleetEntry>>, secrets: Vec<Value>) -> Self {
-        let server = ApiServer::new();
-        secrets.into_iter().for_each(|secret| server.put(secret));
+        let server = ApiServer::default();
+        let reviews = TokenReviews::serve(&server);
+        secrets.into_iter().for_each(|secret| server.put("secrets", secret));
         let anonymous = AnonymousNamespaces::from_iter(["open".to_owned()]);
         let fleet_cache = FleetCache::fixed(fleets, Policy { anonymous, ..Policy::default() });
         let trust = TrustStore::empty();
@@ -80,11 +83,17 @@ impl TestAuthenticator {
         let run = Arc::clone(&authenticator).run(server.client().into(), Scope::All);
         tokio::spawn(stop.clone().run_until_cancelled_owned(run));
         authenticator.synced().wait_for(|synced| *synced).await.unwrap();
-        Self { server, authenticator, fleet_cache, trust, _stop: stop.drop_guard() }
+        Self { server, reviews, authenticator, fleet_cache, trust, _stop: stop.drop_guard() }
     }
 
     async fn principal(&self, client: &TestClient) -> Result<Arc<Principal>, ConnectionRefusal> {
         self.authenticator.authenticate(&client.headers, &client.peer, now()).await
+    }
+
+    /// Returns the published events.
+    fn events(&self) -> Vec<Value> {
+        let requests = self.server.requests().into_iter();
+        requests.filter(|request| request.resource == "events").map(|request| request.body).collect()
     }
 
     /// Returns the identity, or the status code of the refusal.

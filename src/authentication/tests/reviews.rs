@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{advance, timeout};
 
-use super::{TestAuthenticator, TestClient, account_token, api_server::Reviewing, bearer, fleet, jwt};
+use super::{TestAuthenticator, TestClient, account_token, bearer, fleet, jwt, token_reviews::Reviewing};
 
 const ACCOUNT: &str = "serviceaccount:telemetry/collector";
 const USER: &str = "system:serviceaccount:telemetry:collector";
@@ -27,16 +27,16 @@ fn numbered(number: usize) -> String {
 async fn token_review_checks_accepted_audiences_and_is_cached_for_10_seconds() {
     let bench = bench().await;
     let token = numbered(1);
-    bench.server.know(&token, USER, &["opamp.dev", "vault"]);
+    bench.reviews.know(&token, USER, &["opamp.dev", "vault"]);
     for second in 0..21 {
         assert_eq!(bench.authenticate(&bearer(&token)).await, ACCOUNT, "second {second}");
         advance(Duration::from_secs(1)).await;
     }
     let audiences = json!(["opamp.dev", "opamp.dev/shop", "opamp.dev/attic"]);
-    assert_eq!(bench.server.reviews(), vec![audiences; 3]);
-    bench.server.forget(&token);
+    assert_eq!(bench.reviews.take_audiences(), vec![audiences; 3]);
+    bench.reviews.forget(&token);
     bench.until(&bearer(&token), "401").await;
-    bench.server.know(&token, USER, &["opamp.dev"]);
+    bench.reviews.know(&token, USER, &["opamp.dev"]);
     assert_eq!(bench.authenticate(&bearer(&token)).await, "401", "that is remembered too");
     advance(Duration::from_secs(10)).await;
     assert_eq!(bench.authenticate(&bearer(&token)).await, ACCOUNT);
@@ -46,11 +46,11 @@ async fn token_review_checks_accepted_audiences_and_is_cached_for_10_seconds() {
 async fn concurrent_requests_with_the_same_token_share_one_token_review() {
     let bench = bench().await;
     let token = numbered(1);
-    bench.server.know(&token, USER, &["opamp.dev"]);
+    bench.reviews.know(&token, USER, &["opamp.dev"]);
     let client = bearer(&token);
     let answers = futures::future::join_all((0..200).map(|_| bench.authenticate(&client))).await;
     assert!(answers.iter().all(|answer| answer == ACCOUNT), "{answers:?}");
-    assert_eq!(bench.server.reviews().len(), 1);
+    assert_eq!(bench.reviews.take_audiences().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -59,7 +59,7 @@ async fn failure_limit_bounds_token_reviews_per_address() {
     let clients: Vec<_> = (0..300).map(|number| bearer(&numbered(number))).collect();
     let mut answers = futures::future::join_all(clients.iter().map(|client| bench.authenticate(client))).await;
     answers.sort();
-    let asked = bench.server.reviews().len();
+    let asked = bench.reviews.take_audiences().len();
     assert!(asked <= 10 + 16, "ten failures and the concurrent reviews: {asked}");
     answers.dedup();
     assert_eq!(answers, ["401", "429"]);
@@ -73,7 +73,7 @@ async fn disconnect_during_token_review_counts_as_authentication_failure() {
         assert!(timeout(Duration::from_millis(1), bench.authenticate(&client)).await.is_err(), "attempt {number}");
     }
     assert_eq!(bench.authenticate(&bearer(&numbered(10))).await, "429");
-    assert_eq!(bench.server.reviews().len(), 10);
+    assert_eq!(bench.reviews.take_audiences().len(), 10);
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,7 +86,7 @@ async fn token_reviews_have_a_total_rate_limit() {
             .with_authorization(&format!("Bearer {}", numbered(number.try_into().unwrap())));
         *codes.entry(bench.authenticate(&client).await).or_insert(0) += 1;
     }
-    let asked = bench.server.reviews().len();
+    let asked = bench.reviews.take_audiences().len();
     // Each review advances the clock of the runtime by 2 ms.
     assert!((500..650).contains(&asked), "{asked}");
     assert_eq!((codes["401"], codes["503"]), (asked, 1_000 - asked));
@@ -102,19 +102,19 @@ async fn cached_token_reviews_stay_valid_while_the_api_server_is_unavailable() {
     ] {
         let bench = bench().await;
         let (known, new) = (numbered(1), numbered(2));
-        bench.server.know(&known, USER, &["opamp.dev"]);
-        bench.server.know(&new, USER, &["opamp.dev"]);
+        bench.reviews.know(&known, USER, &["opamp.dev"]);
+        bench.reviews.know(&new, USER, &["opamp.dev"]);
         assert_eq!(bench.authenticate(&bearer(&known)).await, ACCOUNT, "{case}");
-        bench.server.review(reviewing);
+        bench.reviews.set(reviewing);
         advance(Duration::from_secs(60)).await;
         assert_eq!(bench.authenticate(&bearer(&new)).await, "503", "{case}");
-        bench.server.reviews();
+        bench.reviews.take_audiences();
         for _ in 0..20 {
             assert_eq!(bench.authenticate(&bearer(&known)).await, ACCOUNT, "{case}");
             assert_eq!(bench.authenticate(&bearer(&new)).await, "503", "{case}");
         }
-        assert_eq!(bench.server.reviews().len(), 0, "{case}: no review for a second");
-        bench.server.review(Reviewing::Well);
+        assert_eq!(bench.reviews.take_audiences().len(), 0, "{case}: no review for a second");
+        bench.reviews.set(Reviewing::Well);
         bench.until(&bearer(&new), ACCOUNT).await;
     }
 }
@@ -122,9 +122,9 @@ async fn cached_token_reviews_stay_valid_while_the_api_server_is_unavailable() {
 #[tokio::test(start_paused = true)]
 async fn token_review_queue_timeout_does_not_count_as_api_server_outage() {
     let bench = bench().await;
-    bench.server.review(Reviewing::Slow);
+    bench.reviews.set(Reviewing::Slow);
     let tokens: Vec<_> = (0..400).map(numbered).collect();
-    tokens.iter().for_each(|token| bench.server.know(token, USER, &["opamp.dev"]));
+    tokens.iter().for_each(|token| bench.reviews.know(token, USER, &["opamp.dev"]));
     let clients: Vec<_> = tokens.iter().map(|token| bearer(token)).collect();
     let answers = futures::future::join_all(clients.iter().map(|client| bench.authenticate(client))).await;
     let accepted = answers.iter().filter(|answer| *answer == ACCOUNT).count();
@@ -135,10 +135,10 @@ async fn token_review_queue_timeout_does_not_count_as_api_server_outage() {
 #[tokio::test(start_paused = true)]
 async fn token_review_client_error_rejects_only_that_token() {
     let bench = bench().await;
-    bench.server.review(Reviewing::Failing(413));
+    bench.reviews.set(Reviewing::Failing(413));
     assert_eq!(bench.authenticate(&bearer(&numbered(1))).await, "401");
-    bench.server.review(Reviewing::Well);
-    bench.server.know(&numbered(2), USER, &["opamp.dev"]);
+    bench.reviews.set(Reviewing::Well);
+    bench.reviews.know(&numbered(2), USER, &["opamp.dev"]);
     assert_eq!(bench.authenticate(&bearer(&numbered(2))).await, ACCOUNT);
 }
 
@@ -146,7 +146,7 @@ async fn token_review_client_error_rejects_only_that_token() {
 async fn token_review_covers_audiences_of_future_fleets() {
     let bench = TestAuthenticator::new(vec![fleet("telemetry", "edge", &json!({}))], Vec::new()).await;
     let token = numbered(1);
-    bench.server.know(&token, USER, &["opamp.dev", "opamp.dev/shop"]);
+    bench.reviews.know(&token, USER, &["opamp.dev", "opamp.dev/shop"]);
     assert_eq!(bench.principal(&bearer(&token)).await.unwrap().audiences.len(), 2);
 }
 
@@ -159,6 +159,6 @@ async fn token_review_contains_at_most_32_audiences() {
     let expires = opamp_server::now().wall.as_second() + 3_600;
     let claims = json!({"sub": "system:serviceaccount:n7:collector", "aud": audiences, "exp": expires});
     assert_eq!(bench.authenticate(&bearer(&jwt(&json!({"alg": "RS256"}), &claims))).await, "401");
-    assert_eq!(bench.server.reviews()[0].as_array().unwrap().len(), 32);
+    assert_eq!(bench.reviews.take_audiences()[0].as_array().unwrap().len(), 32);
     assert_eq!(bench.authenticate(&bearer(&account_token("n7", "collector", "opamp.dev"))).await, "401", "unknown");
 }

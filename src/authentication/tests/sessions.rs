@@ -54,11 +54,11 @@ async fn session_ends_when_its_enrollment_token_changes_or_is_deleted() {
     ] {
         let bench = bench().await;
         let principal = bench.principal(&bearer(TOKEN)).await.unwrap();
-        ends(case, &bench, &principal, || bench.server.put(after)).await;
+        ends(case, &bench, &principal, || bench.server.put("secrets", after)).await;
     }
     let bench = bench().await;
     let principal = bench.principal(&bearer(TOKEN)).await.unwrap();
-    ends("deleted", &bench, &principal, || bench.server.delete("telemetry", "edge")).await;
+    ends("deleted", &bench, &principal, || bench.server.delete("secrets", "telemetry", "edge")).await;
     assert_eq!(bench.authenticate(&bearer(TOKEN)).await, "401");
 }
 
@@ -68,24 +68,24 @@ async fn session_continues_while_one_secret_contains_its_token() {
     let principal = bench.principal(&bearer(TOKEN)).await.unwrap();
     let twin = token_secret("telemetry", "twin", Some("edge"), &json!({"token": TOKEN}));
     let thief = token_secret("bank", "thief", None, &json!({"token": TOKEN}));
-    bench.server.put(twin);
-    bench.server.put(thief);
+    bench.server.put("secrets", twin);
+    bench.server.put("secrets", thief);
     bench.until(&bearer(TOKEN), "401").await;
     assert!(is_valid(&bench, &principal), "a copy of the token does not end the session");
-    bench.server.delete("bank", "thief");
+    bench.server.delete("secrets", "bank", "thief");
     bench.until(&bearer(TOKEN), "token:telemetry/edge").await;
     let changed = bench.authenticator.changed();
-    bench.server.delete("telemetry", "edge");
+    bench.server.delete("secrets", "telemetry", "edge");
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(!changed.has_changed().unwrap());
-    ends("the last one", &bench, &principal, || bench.server.delete("telemetry", "twin")).await;
+    ends("the last one", &bench, &principal, || bench.server.delete("secrets", "telemetry", "twin")).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn session_ends_at_the_current_expiry_of_its_enrollment_token() {
     let bench = bench().await;
     let put = async |expires: Timestamp| {
-        bench.server.put(edge_token(&json!({"token": TOKEN, "expiresAt": expires.to_string()})));
+        bench.server.put("secrets", edge_token(&json!({"token": TOKEN, "expiresAt": expires.to_string()})));
         tokio::time::sleep(Duration::from_secs(1)).await;
     };
     let expires = Timestamp::now() + Duration::from_secs(60);
@@ -110,10 +110,10 @@ async fn session_ends_when_its_password_changes() {
             &json!({"username": "gate", "password": password}),
         )
     };
-    bench.server.put(user("open sesame"));
+    bench.server.put("secrets", user("open sesame"));
     bench.until(&super::basic("gate:open sesame"), "basic:telemetry/edge/gate").await;
     let principal = bench.principal(&super::basic("gate:open sesame")).await.unwrap();
-    ends("another password", &bench, &principal, || bench.server.put(user("close sesame"))).await;
+    ends("another password", &bench, &principal, || bench.server.put("secrets", user("close sesame"))).await;
     assert_eq!(bench.authenticate(&super::basic("gate:open sesame")).await, "401");
 }
 
@@ -142,9 +142,9 @@ async fn session_ends_when_the_fleet_or_the_secret_removes_the_client_ca() {
         let principal = bench.principal(&member).await.unwrap();
         let remove_access = || match case {
             "not named" => bench.fleet_cache.publish(vec![fleet("telemetry", "edge", &edge(&json!([])))]),
-            "deleted" => bench.server.delete("telemetry", "corporate"),
-            "replaced" => bench.server.put(ca(&Ca::new("corporate").pem)),
-            _ => bench.server.put(ca("canary")),
+            "deleted" => bench.server.delete("secrets", "telemetry", "corporate"),
+            "replaced" => bench.server.put("secrets", ca(&Ca::new("corporate").pem)),
+            _ => bench.server.put("secrets", ca("canary")),
         };
         ends(case, &bench, &principal, remove_access).await;
         assert_eq!(bench.authenticate(&member).await, "401", "{case}");
@@ -158,7 +158,9 @@ async fn client_ca_secret_can_be_created_after_the_fleet() {
     bench.fleet_cache.publish(vec![fleet("telemetry", "edge", &edge(&json!([{"secretRef": {"name": "corporate"}}])))]);
     let member = client().with(&[corporate.client(|_| {})]);
     assert_eq!(bench.authenticate(&member).await, "401");
-    bench.server.put(secret("telemetry", "corporate", "Opaque", &json!({}), &json!({"ca.crt": corporate.pem})));
+    bench
+        .server
+        .put("secrets", secret("telemetry", "corporate", "Opaque", &json!({}), &json!({"ca.crt": corporate.pem})));
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(bench.authenticate(&member).await.starts_with("ca:telemetry/edge/"));
 }
@@ -171,7 +173,7 @@ async fn session_ends_when_its_service_account_token_or_certificate_expires() {
     let bench = TestAuthenticator::new(vec![fleet("telemetry", "edge", &names)], vec![ca]).await;
     bench.trust.apply(&own.published());
     let token = account_token("telemetry", "collector", "opamp.dev");
-    bench.server.know(&token, "system:serviceaccount:telemetry:collector", &["opamp.dev"]);
+    bench.reviews.know(&token, "system:serviceaccount:telemetry:collector", &["opamp.dev"]);
     let issued = client().with(&[own.agent(|_| {})]);
     let member = client().with(&[corporate.client(|_| {})]);
     for (case, client) in [("account", bearer(&token)), ("certificate", issued), ("client CA", member)] {
@@ -188,14 +190,14 @@ async fn session_ends_when_its_service_account_token_or_certificate_expires() {
 async fn repeated_refusals_for_a_fleet_publish_one_event() {
     let bench = bench().await;
     let old = json!({"token": "token-that-expired", "expiresAt": "2020-01-01T00:00:00Z"});
-    bench.server.put(token_secret("telemetry", "old", Some("edge"), &old));
+    bench.server.put("secrets", token_secret("telemetry", "old", Some("edge"), &old));
     tokio::time::sleep(Duration::from_secs(1)).await;
     for _ in 0..5 {
         assert_eq!(bench.authenticate(&bearer("token-that-expired")).await, "401");
         assert_eq!(bench.authenticate(&bearer("token-of-no_agents-here")).await, "401");
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let events = bench.server.events();
+    let events = bench.events();
     assert_eq!(events.len(), 1);
     assert_eq!(events[0]["reason"], "CredentialRefused");
     assert_eq!(events[0]["regarding"]["name"], "edge");
@@ -211,5 +213,5 @@ async fn reenrollment_event_contains_the_authentication_method() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let note = "Agent 07070707-0707-0707-0707-070707070707 enrolled again (EnrollmentToken) because its certificate \
         had expired.";
-    assert_eq!(bench.server.events()[0]["note"], note);
+    assert_eq!(bench.events()[0]["note"], note);
 }

@@ -17,7 +17,7 @@ use super::{
     credentials::{decide, edge, issued_to, next_year, principal, token, unavailable},
     fleets::FleetBuilder as _,
 };
-use crate::agents::writer::tests::api_server::ApiServer;
+use crate::agents::writer::tests::agent_objects::AgentObjects;
 
 #[tokio::test(start_paused = true)]
 async fn denied_or_revoked_agent_is_disconnected_and_cannot_rejoin() {
@@ -90,7 +90,7 @@ async fn denied_polling_agent_is_shown_as_disconnected_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn denial_in_the_operator_namespace_applies_on_every_replica() {
-    let server = ApiServer::default();
+    let server = AgentObjects::default();
     let one = Replica::with(server.clone(), ("opamp-operator-0", "first"), vec![edge()]);
     let two = Replica::with(server.clone(), ("opamp-operator-1", "first"), vec![edge()]);
     let (socket, mut agent) = (one.open_by(&token()), Agent::new());
@@ -258,7 +258,7 @@ async fn removed_enrollment_method_ends_sessions_but_fleet_deletion_does_not() {
 
 #[tokio::test(start_paused = true)]
 async fn denied_agent_object_stays_in_its_namespace() {
-    let server = ApiServer::default();
+    let server = AgentObjects::default();
     let replica =
         Replica::with(server, ("opamp-operator-0", "first"), vec![fleet("telemetry", "edge").giving("first")]);
     let (socket, mut agent) = (replica.open(), Agent::new());

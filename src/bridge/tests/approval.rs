@@ -15,7 +15,7 @@ use super::{
     bench::{Agent, Replica, Socket, advance, namespace_of, new_uid, offered},
     credentials::{decide, manual, principal, token, unavailable},
 };
-use crate::agents::writer::tests::api_server::ApiServer;
+use crate::agents::writer::tests::agent_objects::AgentObjects;
 
 #[tokio::test(start_paused = true)]
 async fn pending_agent_gets_no_configuration_until_it_is_approved() {
@@ -77,7 +77,7 @@ async fn client_with_a_copied_uid_inherits_neither_approval_nor_configuration() 
 async fn approval_survives_restarts_but_not_a_move_to_another_namespace() {
     let elsewhere = FleetEntry { priority: -1, ..manual() };
     let elsewhere = FleetEntry { namespace: "shop".into(), uid: "shop-edge".into(), ..elsewhere };
-    let server = ApiServer::default();
+    let server = AgentObjects::default();
     let first = Replica::with(server.clone(), ("opamp-operator-0", "first"), vec![manual(), elsewhere.clone()]);
     // The same ServiceAccount can join fleets in both namespaces.
     let mut both = principal("serviceaccount:telemetry/collector");

@@ -44,7 +44,7 @@ use crate::{
         cache::AgentCache,
         writer::{
             AgentViews, StatusWriter, WriterLimits, metrics::StatusWriterMetrics as WriterMetrics,
-            tests::api_server::ApiServer,
+            tests::agent_objects::AgentObjects,
         },
     },
     bridge::{
@@ -67,7 +67,7 @@ pub(super) const MEMORY: usize = 32 << 20;
 /// A running replica.
 pub(super) struct Replica {
     pub(super) bridge: Arc<Bridge>,
-    pub(super) server: ApiServer,
+    pub(super) server: AgentObjects,
     fleet_cache: Arc<FleetCache>,
     pub(super) index: AgentCache,
     writer: StatusWriter,
@@ -87,17 +87,17 @@ impl Replica {
 
     /// Starts a replica with this name and run, and an empty API server.
     pub(super) fn first(owner: (&str, &str), fleets: Vec<FleetEntry>) -> Self {
-        Self::with(ApiServer::default(), owner, fleets)
+        Self::with(AgentObjects::default(), owner, fleets)
     }
 
     /// Starts a replica with this name and run, and an existing API server.
-    pub(super) fn with(server: ApiServer, owner: (&str, &str), fleets: Vec<FleetEntry>) -> Self {
+    pub(super) fn with(server: AgentObjects, owner: (&str, &str), fleets: Vec<FleetEntry>) -> Self {
         Self::start(server, owner, fleets, 1_000)
     }
 
     /// Starts a replica with this maximum number of sessions.
     pub(super) fn with_max_sessions(max_sessions: usize, fleets: Vec<FleetEntry>) -> Self {
-        Self::start(ApiServer::default(), ("opamp-operator-0", "first"), fleets, max_sessions)
+        Self::start(AgentObjects::default(), ("opamp-operator-0", "first"), fleets, max_sessions)
     }
 
     fn settings(owner: HolderIdentity, max_sessions: usize) -> BridgeSettings {
@@ -111,7 +111,7 @@ impl Replica {
         }
     }
 
-    fn start(server: ApiServer, owner: (&str, &str), fleets: Vec<FleetEntry>, max_sessions: usize) -> Self {
+    fn start(server: AgentObjects, owner: (&str, &str), fleets: Vec<FleetEntry>, max_sessions: usize) -> Self {
         let owner = HolderIdentity::new(owner.0, owner.1);
         let policy =
             Policy { anonymous: AnonymousNamespaces::All, secrets: SecretContent::Offered, ..Policy::default() };
@@ -257,7 +257,7 @@ pub(super) async fn settled(replicas: &[&Replica]) {
     }
 }
 
-pub(super) fn status(server: &ApiServer, uid: InstanceUid) -> AgentStatus {
+pub(super) fn status(server: &AgentObjects, uid: InstanceUid) -> AgentStatus {
     let objects: Vec<Value> =
         server.list().into_iter().filter(|object| object["metadata"]["name"] == uid.to_string()).collect();
     assert_eq!(objects.len(), 1, "one object");
@@ -270,7 +270,7 @@ fn condition(status: &AgentStatus, kind: ConditionType) -> String {
 }
 
 /// Returns the namespace of the agent's object.
-pub(super) fn namespace_of(server: &ApiServer, uid: InstanceUid) -> String {
+pub(super) fn namespace_of(server: &AgentObjects, uid: InstanceUid) -> String {
     let objects = server.list();
     let object = objects.iter().find(|object| object["metadata"]["name"] == uid.to_string()).expect("the object");
     object["metadata"]["namespace"].as_str().expect("a namespace").to_owned()

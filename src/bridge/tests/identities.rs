@@ -15,7 +15,7 @@ use super::{
     bench::{Agent, Replica, WRITE_DELAY, advance, new_uid, offered, settled},
     credentials::{TOKEN, edge, identity_of, issued_to, next_year, principal, token},
 };
-use crate::agents::writer::tests::api_server::ApiServer;
+use crate::agents::writer::tests::agent_objects::AgentObjects;
 
 #[tokio::test(start_paused = true)]
 async fn client_with_another_identity_cannot_change_an_existing_agent() {
@@ -63,7 +63,7 @@ async fn agent_joins_its_fleet_with_its_new_uid() {
 
 #[tokio::test(start_paused = true)]
 async fn recorded_identity_protects_the_uid_after_an_operator_restart() {
-    let (server, mut victim) = (ApiServer::default(), Agent::new());
+    let (server, mut victim) = (AgentObjects::default(), Agent::new());
     let first = Replica::with(server.clone(), ("opamp-operator-0", "first"), vec![edge()]);
     victim.join(&first.open_by(&token()));
     first.settled().await;
@@ -79,7 +79,7 @@ async fn first_identity_written_to_the_api_server_keeps_the_uid() {
     // AUTH-04: when the second client connects, its replica's watch has not delivered the object yet. In the second
     // case, the first client has already disconnected.
     for leaves in [false, true] {
-        let server = ApiServer::default();
+        let server = AgentObjects::default();
         let one = Replica::with(server.clone(), ("opamp-operator-0", "first"), vec![edge()]);
         let two = Replica::with(server, ("opamp-operator-1", "first"), vec![edge()]);
         let (socket, mut victim) = (one.open_by(&token()), Agent::new());
@@ -213,7 +213,7 @@ async fn only_a_newer_certificate_replaces_a_live_connection() {
 #[tokio::test(start_paused = true)]
 async fn agent_that_switches_to_a_certificate_at_another_replica_keeps_its_uid() {
     // AMB-28
-    let server = ApiServer::default();
+    let server = AgentObjects::default();
     let one = Replica::with(server.clone(), ("opamp-operator-0", "first"), vec![edge()]);
     let two = Replica::with(server, ("opamp-operator-1", "first"), vec![edge()]);
     let (old, mut agent) = (one.open_by(&token()), Agent::new());

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fake_api_server::Reaction;
 use opamp::messages::{AgentToServer, AgentToServerFlags, server_error_response::Details};
 use opamp_operator_api::enrollment::EnrollmentMethod;
 use opamp_operator_core::fleets::FleetEntry;
@@ -13,7 +14,7 @@ use super::{
     credentials::{self, principal, token, unavailable},
     fleets::FleetBuilder as _,
 };
-use crate::{agents::writer::tests::api_server::Fault, authentication::principal::Principal};
+use crate::authentication::principal::Principal;
 
 fn edge() -> Vec<opamp_operator_core::fleets::FleetEntry> {
     vec![fleet("telemetry", "edge").giving("first")]
@@ -157,7 +158,7 @@ async fn failed_disconnect_write_is_retried_before_the_session_is_dropped() {
     let (socket, mut agent) = (replica.open(), Agent::new());
     agent.join(&socket);
     replica.settled().await;
-    replica.server.fail_next(Fault::Silence);
+    replica.server.fail_next(Reaction::LoseResponse);
     socket.close();
     replica.settled().await;
     assert!(replica.status(agent.uid).conditions.iter().any(|condition| condition.reason == "ConnectionClosed"));

@@ -1,6 +1,5 @@
 //! Tests the controllers together, with an API server in memory and a paused clock.
 
-mod api_server;
 mod namespaces;
 mod pods;
 mod remote_configs;
@@ -11,15 +10,14 @@ mod settings;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use http::Method;
+use fake_api_server::{ApiServer, Failure, Reaction, Request, Rule, Verb};
 use kube::Client;
+use opamp_operator_api::crds;
 use opamp_operator_core::{fleets::Policy, revisions::revision::SecretContent};
-use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::api_server::{ResourceServer, client};
 use super::{Context, certificate_context::CertificateContext, reconcile_resources};
 use crate::{
     agents::cache::AgentCache,
@@ -34,8 +32,11 @@ const SETTINGS: &str = "/apis/opamp.dev/v1alpha1/namespaces/telemetry/connection
 const TOKEN: &str = "/api/v1/namespaces/telemetry/secrets/edge-token";
 const BASE: &str = "/apis/opamp.dev/v1alpha1/namespaces/telemetry/remoteconfigs/base";
 
+/// How long the API server takes for a request about one object.
+const LATENCY: Duration = Duration::from_millis(5);
+
 struct World {
-    server: Arc<Mutex<ResourceServer>>,
+    server: ApiServer,
     context: Arc<Context>,
 }
 
@@ -49,8 +50,9 @@ impl World {
 
     /// Starts a replica that is not the leader.
     fn start_follower() -> Self {
-        let server = Arc::default();
-        let client = client(Arc::clone(&server));
+        let server = ApiServer::with_kinds(crds::all());
+        server.whenever(is_about_one_object, Reaction::Delay(LATENCY));
+        let client = server.client();
         let (fleets, fleet_cache) =
             FleetWatcher::new(client.clone().into(), scope(), policy(), FleetMetrics::default());
         let context = Arc::new(context(client, fleet_cache));
@@ -63,27 +65,55 @@ impl World {
         tokio::spawn(reconcile_resources(Arc::clone(&self.context)));
     }
 
-    fn server(&self) -> MutexGuard<'_, ResourceServer> {
-        self.server.lock()
+    fn apply(&self, path: &str, object: Value) {
+        let [resource, ..] = locate(path);
+        self.server.put(resource, object);
     }
 
-    fn apply(&self, path: &str, object: Value) {
-        self.server().put(path, object);
+    fn delete(&self, path: &str) {
+        let [resource, namespace, name] = locate(path);
+        self.server.delete(resource, namespace, name);
+    }
+
+    /// Returns the object, or `Null` if it does not exist.
+    fn object(&self, path: &str) -> Value {
+        let [resource, namespace, name] = locate(path);
+        self.server.get(resource, namespace, name).unwrap_or_default()
+    }
+
+    /// Takes away the permission for this verb, for all paths with this prefix.
+    fn forbid(&self, verb: Verb, prefix: &'static str) -> Rule {
+        self.server
+            .whenever(move |request| request.verb == verb && request.path.starts_with(prefix), Reaction::fail(403))
+    }
+
+    /// Fails all requests except lists and watches, with a `Retry-After` of 7 s.
+    fn fail(&self, code: u16) -> Rule {
+        self.server.whenever(is_about_one_object, Reaction::Fail(Failure::new(code).retry_after_seconds(7)))
+    }
+
+    /// Returns how often the operator has read this object.
+    fn reads(&self, path: &str) -> usize {
+        self.server.requests().iter().filter(|request| request.verb == Verb::Get && request.path == path).count()
+    }
+
+    fn writes(&self) -> Vec<Request> {
+        self.server.requests().into_iter().filter(Request::is_write).collect()
     }
 
     fn status(&self, path: &str) -> Value {
-        self.server().objects[path]["status"].clone()
+        self.object(path)["status"].clone()
     }
 
     /// Advances the clock. Returns the writes during this time: the method and the end of the path of each.
     async fn run_for(&self, time: Duration) -> Vec<String> {
-        let before = self.server().writes.len();
+        let before = self.writes().len();
         tokio::time::sleep(time).await;
-        self.server().writes[before..].iter().map(|(method, path, body)| short(method, path, body)).collect()
+        self.writes()[before..].iter().map(short).collect()
     }
 
     fn conditions(&self, path: &str) -> Vec<String> {
-        let object = self.server().objects[path].clone();
+        let object = self.object(path);
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
         conditions
@@ -122,9 +152,20 @@ fn context(client: Client, fleet_cache: Arc<FleetCache>) -> Context {
     }
 }
 
-fn short(method: &Method, path: &str, body: &Value) -> String {
+fn is_about_one_object(request: &Request) -> bool {
+    !matches!(request.verb, Verb::List | Verb::Watch)
+}
+
+/// Returns the resource, the namespace and the name in the path of an object.
+fn locate(path: &str) -> [&str; 3] {
+    let segments: Vec<_> = path.split('/').collect();
+    let [.., namespace, resource, name] = segments[..] else { panic!("{path} names no object") };
+    [resource, namespace, name]
+}
+
+fn short(Request { method, path, verb, body, .. }: &Request) -> String {
     let path = path.rsplit("/telemetry/").next().unwrap_or_default();
-    let created = if *method == Method::POST { body["metadata"]["name"].as_str().unwrap_or_default() } else { "" };
+    let created = if *verb == Verb::Create { body["metadata"]["name"].as_str().unwrap_or_default() } else { "" };
     let created: String = created.chars().take_while(|letter| !letter.is_ascii_digit()).collect();
     if path.contains("events") { "event".into() } else { format!("{method} {path} {created}").trim().to_owned() }
 }

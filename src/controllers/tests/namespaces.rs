@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use fake_api_server::{Reaction, Request};
 use serde_json::{Value, json};
 
 use super::{FLEET, World, fleet};
@@ -24,7 +25,7 @@ fn replace_ca(world: &World) -> String {
 
 async fn published(world: &World) -> Value {
     world.run_for(SECOND).await;
-    world.server().objects.get(COPY).map_or(Value::Null, |copy| copy["data"]["ca.crt"].clone())
+    world.object(COPY)["data"]["ca.crt"].clone()
 }
 
 #[tokio::test(start_paused = true)]
@@ -34,7 +35,7 @@ async fn namespace_with_a_fleet_has_the_current_ca() {
     assert_eq!(published(&world).await, Value::Null, "no fleet");
     world.apply(FLEET, fleet(1, None));
     assert_eq!(published(&world).await, first);
-    world.server().delete(COPY);
+    world.delete(COPY);
     assert_eq!(published(&world).await, first, "deleted");
     let second = replace_ca(&world);
     assert_eq!(published(&world).await, second);
@@ -61,12 +62,13 @@ async fn new_leader_skips_a_deleted_namespace_until_it_returns() {
     other["metadata"]["namespace"] = json!("opamp-system");
     world.apply(&other_path, other);
     world.run_for(SECOND).await;
-    world.server().forbidden_namespace = Some("telemetry");
+    let is_in_telemetry = |request: &Request| request.namespace == "telemetry";
+    let forbidden = world.server.whenever(is_in_telemetry, Reaction::fail(403));
     world.lead();
     world.run_for(20 * SECOND).await;
     assert_eq!(world.status(&other_path)["observedGeneration"], 1);
 
-    world.server().forbidden_namespace = None;
+    forbidden.remove();
     world.apply(FLEET, fleet(1, None));
     world.run_for(20 * SECOND).await;
     assert_eq!(world.status(FLEET)["observedGeneration"], 1);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use http::Method;
+use fake_api_server::Verb;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{FLEET, SETTINGS, World, fleet, settings};
 
@@ -30,6 +30,10 @@ fn with_agent(connected: &str, minutes: i64, retention: &str) -> World {
     world
 }
 
+fn pod(uid: &str) -> Value {
+    json!({"metadata": {"namespace": "telemetry", "name": "collector-0", "uid": uid}})
+}
+
 async fn deletes_agent(world: &World, within: Duration) -> bool {
     world.run_for(within).await.contains(&format!("DELETE agents/{UID}"))
 }
@@ -49,13 +53,13 @@ async fn agent_without_its_pod_is_deleted_two_minutes_after_it_disconnects() {
 #[tokio::test(start_paused = true)]
 async fn agent_stays_while_its_pod_exists_or_is_unreadable() {
     let world = with_agent("False", 2, "24h");
-    world.apply(POD, json!({"metadata": {"uid": "first"}}));
+    world.apply(POD, pod("first"));
     assert!(!deletes_agent(&world, 3 * MINUTE).await);
-    assert_eq!(world.server().reads.iter().filter(|path| *path == POD).count(), 2);
-    world.apply(POD, json!({"metadata": {"uid": "second"}}));
-    world.server().forbidden = Some((Method::GET, POD));
+    assert_eq!(world.reads(POD), 2);
+    world.apply(POD, pod("second"));
+    let forbidden = world.forbid(Verb::Get, POD);
     assert!(!deletes_agent(&world, 3 * MINUTE).await);
-    world.server().forbidden = None;
+    forbidden.remove();
     assert!(deletes_agent(&world, 3 * MINUTE).await, "another pod has the name");
 }
 

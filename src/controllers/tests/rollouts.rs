@@ -7,7 +7,7 @@ use super::*;
 use crate::{controllers::apply::patch_status, kubernetes::RequestError};
 
 async fn edit(world: &World, path: &str, field: &str, value: Value) {
-    let mut object = world.server().objects[path].clone();
+    let mut object = world.object(path);
     object["spec"][field] = value;
     object["metadata"]["generation"] = json!(object["metadata"]["generation"].as_i64().unwrap() + 1);
     world.apply(path, object);
@@ -20,7 +20,7 @@ async fn updated() -> (World, Value) {
     world.apply(BASE, remote_config(1, &json!({"name": "a", "body": "first"})));
     world.apply(FLEET, fleet_with_base(None));
     world.run_for(Duration::from_secs(5)).await;
-    let first = world.server().objects[FLEET].clone();
+    let first = world.object(FLEET);
     edit(&world, BASE, "files", json!([{"name": "a", "body": "second"}])).await;
     (world, first)
 }
@@ -69,13 +69,13 @@ async fn rollback_does_not_wait_for_the_interval_after_a_write_of_counters() {
 #[tokio::test(start_paused = true)]
 async fn connection_settings_are_not_observed_before_their_fleets() {
     let world = World::start();
-    world.server().forbidden = Some((Method::PATCH, FLEET));
+    let forbidden = world.forbid(Verb::Patch, FLEET);
     world.apply(TOKEN, token("Bearer one"));
     world.apply(SETTINGS, settings());
     world.apply(FLEET, fleet(1, Some("edge")));
     world.run_for(Duration::from_secs(10)).await;
     assert_eq!(world.status(SETTINGS)["observedGeneration"], -1);
-    world.server().forbidden = None;
+    forbidden.remove();
     world.run_for(Duration::from_secs(40)).await;
     assert_eq!(world.conditions(SETTINGS), ["Ready=True Valid"]);
 }

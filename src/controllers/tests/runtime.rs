@@ -18,7 +18,9 @@ fn from_token(generation: i64, key: &str) -> Value {
 
 fn with_remote_configs(count: usize, failure: Option<u16>) -> World {
     let world = World::start();
-    world.server().failure = failure;
+    if let Some(code) = failure {
+        world.fail(code);
+    }
     for number in 0..count {
         let mut object = inline(1);
         object["metadata"]["name"] = json!(format!("base-{number}"));
@@ -37,11 +39,18 @@ async fn with_fleet() -> World {
     world
 }
 
+/// Returns the Secret of the revision of a fleet that has only one.
+fn only_revision(world: &World) -> Value {
+    world.server.list("secrets").into_iter().find(|secret| secret["type"] == "opamp.dev/revision").unwrap()
+}
+
 #[tokio::test(start_paused = true)]
 async fn leader_limits_concurrent_requests() {
     let world = with_remote_configs(200, None);
     assert_eq!(world.run_for(3 * SECOND).await.len(), 200);
-    assert_eq!(usize::from(world.server().max_in_flight), CONCURRENCY);
+    let arrivals: Vec<_> = world.server.requests().into_iter().filter(is_about_one_object).map(|it| it.time).collect();
+    let in_flight_at = |now| arrivals.iter().filter(|&&arrival| arrival <= now && now < arrival + LATENCY).count();
+    assert_eq!(arrivals.iter().copied().map(in_flight_at).max(), Some(CONCURRENCY));
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,8 +94,8 @@ async fn restores_altered_remote_config_status() {
 #[tokio::test(start_paused = true)]
 async fn restores_a_deleted_revision_at_once() {
     let world = with_fleet().await;
-    let revision = world.server().objects.keys().find(|path| path.contains("opamp-revision-")).cloned().unwrap();
-    world.server().delete(&revision);
+    let revision = only_revision(&world);
+    world.server.delete("secrets", "telemetry", revision["metadata"]["name"].as_str().unwrap());
     assert_eq!(world.run_for(SECOND).await, ["POST secrets opamp-revision-"]);
 }
 
@@ -105,7 +114,7 @@ async fn fleet_status_is_written_at_most_once_per_second() {
     let world = with_fleet().await;
     let mut writes = 0;
     for _ in 0..50 {
-        let mut altered = world.server().objects[FLEET].clone();
+        let mut altered = world.object(FLEET);
         altered["status"]["observedGeneration"] = json!(99);
         world.apply(FLEET, altered);
         writes += world.run_for(SECOND / 10).await.len();
@@ -120,7 +129,7 @@ async fn fleet_counts_new_and_deleted_members() {
     world.apply(&path, member(1));
     world.run_for(SECOND / 2).await;
     assert_eq!(world.status(FLEET)["agents"]["matched"], 1);
-    world.server().delete(&path);
+    world.delete(&path);
     world.run_for(SECOND).await;
     assert_eq!(world.status(FLEET)["agents"]["matched"], 0);
 }
@@ -130,13 +139,13 @@ async fn fetches_content_once_per_version_and_drops_it_when_unused() {
     let world = with_fleet().await;
     let fetches = async || {
         world.run_for(10 * SECOND).await;
-        world.server().reads.iter().filter(|path| *path == TOKEN).count()
+        world.reads(TOKEN)
     };
-    world.server().expire_watches();
+    world.server.compact();
     assert_eq!(fetches().await, 1, "the fleet and the RemoteConfig share the content");
     world.apply(TOKEN, token("second"));
     assert_eq!(fetches().await, 2);
-    world.server().delete(BASE);
+    world.delete(BASE);
     assert_eq!(fetches().await, 2);
     world.apply(BASE, from_token(1, "missing"));
     assert_eq!(fetches().await, 3, "the content was dropped");
@@ -150,7 +159,7 @@ async fn fetches_content_once_per_version_and_drops_it_when_unused() {
 async fn undecodable_object_keeps_its_last_valid_version_and_the_watch_continues() {
     let world = with_fleet().await;
     world.apply(BASE, remote_config(2, &json!(7)));
-    world.server().expire_watches();
+    world.server.compact();
     assert_eq!(world.run_for(10 * SECOND).await, [""; 0]);
     world.apply(BASE, inline(3));
     world.run_for(2 * SECOND).await;
@@ -160,7 +169,7 @@ async fn undecodable_object_keeps_its_last_valid_version_and_the_watch_continues
 #[tokio::test(start_paused = true)]
 async fn remote_config_follows_deleted_and_new_fleets() {
     let world = with_fleet().await;
-    world.server().delete(FLEET);
+    world.delete(FLEET);
     world.run_for(2 * SECOND).await;
     assert_eq!(world.status(BASE)["fleets"], Value::Null);
     world.apply(FLEET, fleet_with_base(None));
@@ -183,7 +192,7 @@ async fn cleanup_removes_deleted_fleet_label_from_disconnected_agents() {
     let path = format!("{AGENTS}/{name}");
     world.apply(&path, json!({"metadata": metadata, "spec": {}, "status": status}));
     world.run_for(SECOND).await;
-    let agent = world.server().objects[&path].clone();
+    let agent = world.object(&path);
     assert_eq!(agent["metadata"]["labels"], json!({"team": "shop"}));
     assert_eq!((&agent["status"]["fleet"], &agent["status"]["lastFleet"]), (&Value::Null, &json!("edge")));
 }
@@ -219,15 +228,14 @@ async fn rollback_checks_the_content_of_the_stored_revision() {
     for (is_forged, expected) in [(false, "Ready=True Completed"), (true, "Ready=False StorageFailed")] {
         let world = with_fleet().await;
         let first = world.status(FLEET)["currentRevision"].clone();
-        let objects = world.server().objects.clone();
-        let (path, mut secret) = objects.into_iter().find(|(path, _)| path.contains("opamp-revision-")).unwrap();
+        let mut secret = only_revision(&world);
         world.apply(TOKEN, token("second"));
         world.run_for(3 * SECOND).await;
         if is_forged {
             secret["data"] = json!({});
-            world.apply(&path, secret);
+            world.server.put("secrets", secret);
         }
-        world.server().forbidden = Some((Method::POST, "/api/v1"));
+        world.forbid(Verb::Create, "/api/v1");
         world.apply(TOKEN, token("first"));
         world.run_for(100 * SECOND).await;
         assert_eq!(world.conditions(FLEET)[0], expected);

@@ -17,7 +17,7 @@ impl World {
 
     /// Returns the only value in the fleet's Secret.
     fn value(&self) -> Option<String> {
-        let data = self.server().objects.get(CREDENTIALS)?["data"].clone();
+        let data = self.object(CREDENTIALS)["data"].clone();
         let value = data.as_object()?.iter().find(|(key, _)| key.starts_with("value-"))?.1.as_str()?.to_owned();
         Some(String::from_utf8(STANDARD.decode(value).ok()?).expect("text"))
     }
@@ -26,8 +26,7 @@ impl World {
 #[tokio::test(start_paused = true)]
 async fn writes_credentials_then_revision_then_fleet_status() {
     let world = World::settled().await;
-    let writes = world.server().writes.clone();
-    let writes: Vec<_> = writes.iter().map(|(method, path, body)| short(method, path, body)).collect();
+    let writes: Vec<_> = world.writes().iter().map(short).collect();
     let of_fleet: Vec<&str> =
         writes.iter().map(String::as_str).filter(|it| !it.contains("connectionsettings")).collect();
     let order =
@@ -36,7 +35,7 @@ async fn writes_credentials_then_revision_then_fleet_status() {
     assert_eq!(world.value().as_deref(), Some("Bearer first-canary"));
     assert_eq!(world.conditions(SETTINGS), ["Ready=True Valid"]);
     assert_eq!(world.conditions(FLEET), ["Ready=True Completed"]);
-    assert_eq!(world.server().objects[SETTINGS]["status"]["fleets"], json!(["edge"]));
+    assert_eq!(world.object(SETTINGS)["status"]["fleets"], json!(["edge"]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,7 +65,7 @@ async fn invalid_credential_is_reported_and_the_last_valid_value_is_served() {
 #[tokio::test(start_paused = true)]
 async fn deleting_the_source_secret_removes_the_stored_credential() {
     let world = World::settled().await;
-    world.server().delete(TOKEN);
+    world.delete(TOKEN);
     world.run_for(Duration::from_secs(5)).await;
     assert_eq!(world.value(), None);
     assert_eq!(world.conditions(SETTINGS), ["Ready=False ReferenceNotFound", "Reconciling=True ReferenceNotFound"]);
@@ -75,7 +74,7 @@ async fn deleting_the_source_secret_removes_the_stored_credential() {
 #[tokio::test(start_paused = true)]
 async fn credential_rotation_works_after_connection_settings_are_deleted() {
     let world = World::settled().await;
-    world.server().delete(SETTINGS);
+    world.delete(SETTINGS);
     world.run_for(Duration::from_secs(5)).await;
     let expected = ["Ready=False ConnectionSettingsNotFound", "Reconciling=True ConnectionSettingsNotFound"];
     assert_eq!(world.conditions(FLEET), expected);
@@ -87,7 +86,7 @@ async fn credential_rotation_works_after_connection_settings_are_deleted() {
 #[tokio::test(start_paused = true)]
 async fn removes_a_credential_when_no_revision_references_it() {
     let world = World::settled().await;
-    let status = world.server().objects[FLEET]["status"].clone();
+    let status = world.object(FLEET)["status"].clone();
     let mut without = fleet(2, None);
     without["status"] = status;
     world.apply(FLEET, without);
@@ -102,12 +101,12 @@ async fn removes_a_credential_when_no_revision_references_it() {
 #[tokio::test(start_paused = true)]
 async fn restores_altered_credentials_secret() {
     let world = World::settled().await;
-    let mut altered = world.server().objects[CREDENTIALS].clone();
+    let mut altered = world.object(CREDENTIALS);
     altered["data"] = json!({});
     world.apply(CREDENTIALS, altered);
     world.run_for(Duration::from_secs(3)).await;
     assert_eq!(world.value().as_deref(), Some("Bearer first-canary"));
-    world.server().delete(CREDENTIALS);
+    world.delete(CREDENTIALS);
     world.run_for(Duration::from_secs(3)).await;
     assert_eq!(world.value().as_deref(), Some("Bearer first-canary"));
 }
@@ -119,24 +118,24 @@ async fn writes_credentials_only_to_the_credentials_secret() {
         world.apply(TOKEN, token(value));
         world.run_for(Duration::from_secs(5)).await;
     }
-    let server = world.server();
+    let writes = world.writes();
     let own = |path: &str, body: &Value| path == CREDENTIALS || body["type"] == "opamp.dev/credentials";
-    for (_, path, body) in server.writes.iter().filter(|(_, path, body)| !own(path, body)) {
+    for Request { path, body, .. } in writes.iter().filter(|write| !own(&write.path, &write.body)) {
         let text = body.to_string();
         let hidden = STANDARD.encode("Bearer second-canary");
         assert!(!text.contains("canary") && !text.contains(&hidden), "{path}: {text}");
     }
-    assert!(server.writes.iter().any(|(_, path, _)| path.contains("events")), "the writes include events");
+    assert!(writes.iter().any(|write| write.resource == "events"), "the writes include events");
 }
 
 #[tokio::test(start_paused = true)]
 async fn fleet_is_not_ready_while_its_credentials_secret_is_unreadable() {
     let world = World::settled().await;
-    world.server().forbidden = Some((Method::GET, CREDENTIALS));
+    let forbidden = world.forbid(Verb::Get, CREDENTIALS);
     world.apply(TOKEN, token("Bearer second-canary"));
     world.run_for(Duration::from_secs(5)).await;
     assert_eq!(world.conditions(FLEET)[0], "Ready=False ConnectionSettingsNotReady");
-    world.server().forbidden = None;
+    forbidden.remove();
     world.run_for(Duration::from_secs(6)).await;
     assert_eq!(world.conditions(FLEET), ["Ready=True Completed"]);
 }

@@ -1,6 +1,5 @@
 //! Tests of the store and its parts, with shared builders for fleets and texts.
 
-mod api_server;
 mod queue;
 mod store;
 mod stored;

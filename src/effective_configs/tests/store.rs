@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use fake_api_server::{ApiServer, Reaction, Request, Verb};
 use opamp::InstanceUid;
 use opamp_operator_api::{ObjectKey, agent::NotStored};
 use parking_lot::Mutex;
@@ -9,9 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     super::{EffectiveConfigStorageResult, Store, StoreObserver, SubmitResult},
-    PREFIX, agent,
-    api_server::ApiServer,
-    draft, fleet, text,
+    PREFIX, agent, draft, fleet, text,
 };
 use crate::kubernetes::{ApiRequests, RateLimits, Scope};
 
@@ -39,6 +38,8 @@ struct Bench {
 
 impl Bench {
     fn start(server: ApiServer, limits: RateLimits) -> Self {
+        // The watch never delivers an event, so the store knows only the list and its own writes.
+        server.whenever(|request| request.verb == Verb::Watch, Reaction::LoseRequest);
         let store = Store::new(Scope::All, ApiRequests::new(limits));
         let notifications = Arc::new(Notifications::default());
         let observer = Arc::clone(&notifications) as Arc<dyn StoreObserver>;
@@ -70,9 +71,11 @@ impl Bench {
         }
     }
 
-    /// Returns all requests except the initial list.
+    /// Returns the requests since the last call, except lists and watches.
     fn writes(&self) -> Vec<String> {
-        self.server.requests().into_iter().filter(|request| request != "GET /api/v1/secrets").collect()
+        let mut requests = self.server.take_requests();
+        requests.retain(|request| !matches!(request.verb, Verb::List | Verb::Watch));
+        requests.iter().map(|request| format!("{} {}", request.method, request.path)).collect()
     }
 }
 
@@ -105,7 +108,7 @@ async fn agents_with_the_same_effective_config_share_one_secret() {
     assert!(notifications.iter().all(|result| *result.secret == *name(1) && result.not_stored.is_none()));
     assert_eq!(bench.writes(), [CREATE]);
     assert_eq!(bench.put(1, 501), SubmitResult::AlreadyStored(name(1)));
-    let secrets = bench.server.secrets();
+    let secrets = bench.server.list("secrets");
     assert_eq!(secrets.len(), 1);
     assert!(secrets[0]["metadata"]["name"].as_str().is_some_and(|name| name.starts_with(PREFIX)));
 }
@@ -113,13 +116,13 @@ async fn agents_with_the_same_effective_config_share_one_secret() {
 #[tokio::test(start_paused = true)]
 async fn secret_written_by_another_replica_is_reused() {
     let server = ApiServer::default();
-    server.put(&serde_json::to_value(draft(1).secret).expect("JSON"));
+    server.put("secrets", draft(1).secret);
     let bench = Bench::with(server);
     bench.put(1, 1);
     assert_eq!(bench.notifications(1).await, [result(1, 1, None)]);
     assert_eq!(bench.writes(), [""; 0], "the list has shown it");
     // Another replica creates this Secret after the list, and the watch has not delivered it yet.
-    bench.server.put(&serde_json::to_value(draft(2).secret).expect("JSON"));
+    bench.server.put("secrets", draft(2).secret);
     bench.put(2, 2);
     assert_eq!(bench.notifications(1).await, [result(2, 2, None)]);
     assert_eq!(bench.writes(), [CREATE.to_owned(), format!("GET {}", path(2))]);
@@ -131,7 +134,7 @@ async fn secret_with_different_content_is_not_referenced() {
     bench.listed().await;
     let mut other = serde_json::to_value(draft(1).secret).expect("JSON");
     other["data"] = serde_json::json!({"config": "b3RoZXI="});
-    bench.server.put(&other);
+    bench.server.put("secrets", other);
     bench.put(1, 1);
     assert_eq!(bench.notifications(1).await, [result(1, 1, Some(NotStored::Refused))]);
 }
@@ -139,7 +142,9 @@ async fn secret_with_different_content_is_not_referenced() {
 #[tokio::test(start_paused = true)]
 async fn secret_write_is_retried_while_the_api_server_is_overloaded() {
     let bench = Bench::with(ApiServer::default());
-    bench.server.refuse(&[(429, "TooManyRequests"), (503, "ServiceUnavailable"), (504, "Timeout")]);
+    for code in [429, 503, 504] {
+        bench.server.once(Request::is_write, Reaction::fail(code));
+    }
     bench.put(1, 1);
     assert_eq!(bench.notifications(1).await, [result(1, 1, None)]);
     assert_eq!(bench.writes(), [CREATE; 4]);
@@ -148,7 +153,7 @@ async fn secret_write_is_retried_while_the_api_server_is_overloaded() {
 #[tokio::test(start_paused = true)]
 async fn forbidden_secret_write_is_reported_and_retried() {
     let bench = Bench::with(ApiServer::default());
-    bench.server.refuse(&[(403, "Forbidden")]);
+    bench.server.once(Request::is_write, Reaction::fail(403));
     bench.put(1, 1);
     let notifications = bench.notifications(2).await;
     assert_eq!(notifications, [result(1, 1, Some(NotStored::Refused)), result(1, 1, None)]);

@@ -56,49 +56,31 @@ async fn foreign_leases(leases: &Api<Lease>, own: &str) -> Result<Versions, kube
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        convert::Infallible,
-        sync::{
-            Arc,
-            atomic::{AtomicU32, Ordering},
-        },
-    };
-
-    use bytes::Bytes;
-    use http::{Request, Response};
-    use http_body_util::Full;
-    use kube::client::Body;
+    use fake_api_server::ApiServer;
     use serde_json::{Value, json};
 
     use super::*;
 
-    /// Returns the Leases of four operators: this one, one that was killed, one that gave up the lead, and one that
-    /// leads.
-    fn leases(own: &'static str) -> Api<Lease> {
-        let lists = Arc::new(AtomicU32::new(1));
-        let lease = |namespace: &str, version: u32, holder: Option<&str>| -> Value {
-            let metadata =
-                json!({"name": "opamp-operator", "namespace": namespace, "resourceVersion": version.to_string()});
-            json!({"metadata": metadata, "spec": {"holderIdentity": holder}})
-        };
-        let service = tower::service_fn(move |request: Request<Body>| {
-            assert_eq!(request.uri().path(), "/apis/coordination.k8s.io/v1/leases");
-            assert!(request.uri().query().is_some_and(|query| query.contains("metadata.name%3Dopamp-operator")));
-            let version = lists.fetch_add(1, Ordering::Relaxed);
-            let items = [
-                lease(own, version, Some("a")),
-                lease("killed", 1, Some("b")),
-                lease("ended", version, None),
-                lease("default", version, Some("c")),
-            ];
-            let list = json!({"metadata": {}, "items": items}).to_string();
-            async move { Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(list)))) }
-        });
-        Api::all(Client::new(service, own))
+    fn lease(namespace: &str, name: &str, holder: Option<&str>) -> Value {
+        json!({"metadata": {"namespace": namespace, "name": name}, "spec": {"holderIdentity": holder}})
     }
 
     #[tokio::test(start_paused = true)]
     async fn finds_active_operators_in_other_namespaces() {
-        assert_eq!(other_leaders(&leases("opamp-system"), "opamp-system").await.expect("a list"), ["default"]);
+        let server = ApiServer::default();
+        server.put("leases", lease("killed", LEADER_LEASE, Some("b")));
+        let renew = || {
+            server.put("leases", lease("opamp-system", LEADER_LEASE, Some("a")));
+            server.put("leases", lease("ended", LEADER_LEASE, None));
+            server.put("leases", lease("default", LEADER_LEASE, Some("c")));
+            server.put("leases", lease("kube-system", "kube-scheduler", Some("d")));
+        };
+        renew();
+        let leases = Api::all(server.client());
+        let (others, ()) = tokio::join!(other_leaders(&leases, "opamp-system"), async {
+            sleep(LEASE_DURATION / 2).await;
+            renew();
+        });
+        assert_eq!(others.expect("a list"), ["default"]);
     }
 }

@@ -7,7 +7,7 @@ use opamp_operator_api::agent::AgentStatus;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::api_server::ApiServer;
+use super::agent_objects::AgentObjects;
 use crate::{
     agents::{
         cache::AgentCache,
@@ -55,7 +55,7 @@ impl AgentViews for Views {
 }
 
 pub(super) struct TestWriter {
-    pub(super) server: ApiServer,
+    pub(super) server: AgentObjects,
     pub(super) cache: AgentCache,
     pub(super) writer: StatusWriter,
     views: Arc<Views>,
@@ -64,7 +64,7 @@ pub(super) struct TestWriter {
 impl TestWriter {
     /// Starts replica `opamp-operator-0` in its first run. The cache contains the objects that the server has at this
     /// time.
-    pub(super) fn start(server: ApiServer, limits: WriterLimits) -> Self {
+    pub(super) fn start(server: AgentObjects, limits: WriterLimits) -> Self {
         let cache = AgentCache::with_agents(server.list());
         let owner = HolderIdentity::new("opamp-operator-0", "first");
         let writer = StatusWriter::new(owner, "opamp-system", limits, StatusWriterMetrics::default());
@@ -74,7 +74,7 @@ impl TestWriter {
     }
 
     pub(super) fn empty() -> Self {
-        Self::start(ApiServer::default(), WriterLimits::default())
+        Self::start(AgentObjects::default(), WriterLimits::default())
     }
 
     pub(super) fn change(&self, uid: InstanceUid, change: impl FnOnce(&mut AgentView)) {

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use fake_api_server::Reaction;
 use serde_json::json;
 
 use super::{
-    api_server::{ApiServer, Fault},
+    agent_objects::AgentObjects,
     bench::{TestWriter, ViewsCall, advance_clock, agent, of_another_replica},
 };
 use crate::agents::writer::WriterLimits;
 
 /// Starts a writer with an object that another replica has claimed with epoch 4.
 fn after_another_replica() -> TestWriter {
-    let server = ApiServer::default();
+    let server = AgentObjects::default();
     server.put("telemetry", &agent(1).to_string(), &json!({"opamp.dev/fleet": "edge"}), &of_another_replica(4));
     TestWriter::start(server, WriterLimits::default())
 }
@@ -105,7 +106,7 @@ async fn object_is_read_again_after_an_unanswered_write() {
     bench.change(agent(1), |_| {});
     bench.wait_until_written().await;
     bench.server.requests();
-    bench.server.fail_next(Fault::Silence);
+    bench.server.fail_next(Reaction::LoseResponse);
     bench.change(agent(1), |view| view.claim_number = 2);
     bench.wait_until_written().await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status", "GET telemetry"], "it had been written");

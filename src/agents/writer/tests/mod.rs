@@ -1,6 +1,6 @@
 //! Tests of the writer with an in-memory API server: which requests it sends, in which order and when.
 
-pub(crate) mod api_server;
+pub(crate) mod agent_objects;
 mod bench;
 mod claims;
 mod objects;

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use fake_api_server::Reaction;
 use opamp::offers::{FailedOffer, OfferKind};
 use serde_json::json;
 
 use super::{
-    api_server::{ApiServer, Fault},
+    agent_objects::AgentObjects,
     bench::{TestWriter, ViewsCall, advance_clock, agent, of_another_replica},
 };
 use crate::agents::{
@@ -132,7 +133,7 @@ async fn object_deleted_during_a_write_is_created_again() {
     bench.wait_until_written().await;
     bench.sync_cache();
     bench.server.requests();
-    bench.server.fail_next(Fault::Silence);
+    bench.server.fail_next(Reaction::LoseResponse);
     bench.change(agent(1), |view| view.record.health = Some(Box::default()));
     advance_clock(Duration::from_secs(6)).await;
     assert_eq!(bench.server.requests(), ["PATCH telemetry status"], "it is under way");
@@ -199,7 +200,7 @@ async fn move_creates_and_claims_the_new_object_before_deleting_the_old_one() {
 
 #[tokio::test(start_paused = true)]
 async fn restarted_operator_moves_object_from_another_namespace() {
-    let server = ApiServer::default();
+    let server = AgentObjects::default();
     server.put("opamp-system", &agent(1).to_string(), &json!({}), &of_another_replica(6));
     let bench = TestWriter::start(server, WriterLimits::default());
     bench.change(agent(1), |_| {});
@@ -213,7 +214,7 @@ async fn restarted_operator_moves_object_from_another_namespace() {
 
 #[tokio::test(start_paused = true)]
 async fn interrupted_move_is_completed_after_a_restart() {
-    let server = ApiServer::default();
+    let server = AgentObjects::default();
     server.put("opamp-system", &agent(1).to_string(), &json!({}), &of_another_replica(6));
     server.put("telemetry", &agent(1).to_string(), &json!({"opamp.dev/fleet": "edge"}), &json!({}));
     let bench = TestWriter::start(server, WriterLimits::default());
@@ -238,7 +239,7 @@ async fn interrupted_move_is_completed_after_a_restart() {
 #[tokio::test(start_paused = true)]
 async fn agents_beyond_the_limit_get_their_object_when_another_is_deleted() {
     let objects = ObjectLimits { agents: 1, unmatched: 1 };
-    let bench = TestWriter::start(ApiServer::default(), WriterLimits { objects, ..WriterLimits::default() });
+    let bench = TestWriter::start(AgentObjects::default(), WriterLimits { objects, ..WriterLimits::default() });
     for number in 1..=2 {
         bench.change(agent(number), |_| {});
         bench.wait_until_written().await;
@@ -258,7 +259,7 @@ async fn agents_beyond_the_limit_get_their_object_when_another_is_deleted() {
 async fn rejected_object_is_retried_only_while_the_agent_is_connected() {
     let bench = TestWriter::empty();
     for _ in 0..10 {
-        bench.server.fail_next(Fault::Refuse { code: 403, reason: "Forbidden", retry_after: 0 });
+        bench.server.fail_next(Reaction::fail(403));
     }
     bench.change(agent(1), |_| {});
     advance_clock(Duration::from_secs(2)).await;

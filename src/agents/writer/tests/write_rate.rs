@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use fake_api_server::{Failure, Reaction};
 use opamp::reports::Health;
 use opamp_operator_api::condition::{ConditionType, find};
 use opamp_server::now;
 
 use super::{
-    api_server::{ApiServer, Fault},
+    agent_objects::AgentObjects,
     bench::{TestWriter, advance_clock, agent},
 };
 use crate::{
@@ -106,7 +107,7 @@ async fn retry_after_is_honoured_and_nothing_is_lost() {
     bench.wait_until_written().await;
     advance_clock(Duration::from_secs(10)).await;
     bench.server.times();
-    bench.server.fail_next(Fault::Refuse { code: 429, reason: "TooManyRequests", retry_after: 7 });
+    bench.server.fail_next(Reaction::Fail(Failure::new(429).retry_after_seconds(7)));
     bench.change(agent(1), |view| view.record.health = Some(Box::new(unhealthy("x"))));
     bench.wait_until_written().await;
     let times = bench.server.times();
@@ -119,7 +120,7 @@ async fn retry_after_is_honoured_and_nothing_is_lost() {
 async fn rejected_status_write_is_retried_with_growing_delay() {
     let bench = TestWriter::empty();
     for _ in 0..4 {
-        bench.server.fail_next(Fault::Refuse { code: 403, reason: "Forbidden", retry_after: 0 });
+        bench.server.fail_next(Reaction::fail(403));
     }
     bench.change(agent(1), |_| {});
     bench.wait_until_written().await;
@@ -157,7 +158,7 @@ async fn latest_status_is_written_immediately_after_an_outage() {
 #[tokio::test(start_paused = true)]
 async fn status_writes_of_all_agents_share_one_rate_limit() {
     let budget = RateLimits { per_second: 10, burst: 20 };
-    let bench = TestWriter::start(ApiServer::default(), WriterLimits { budget, ..WriterLimits::default() });
+    let bench = TestWriter::start(AgentObjects::default(), WriterLimits { budget, ..WriterLimits::default() });
     let start = Instant::now();
     let began = now().instant;
     for number in 0..40 {

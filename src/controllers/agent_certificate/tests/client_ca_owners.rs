@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tokio::{sync::watch, time::sleep};
 
-use super::api_server::ApiServer;
+use super::api_server;
 use crate::{
     certificates::key::KeyId,
     controllers::{certificate_authority, certificate_context::CertificateContext},
@@ -12,7 +12,7 @@ use crate::{
 
 #[tokio::test(start_paused = true)]
 async fn first_owner_of_a_client_ca_is_recorded_and_restored_after_deletion() {
-    let (server, ca, (named, named_cas)) = (ApiServer::new(), KeyId([7; 32]), watch::channel(BTreeSet::new()));
+    let (server, ca, (named, named_cas)) = (api_server(), KeyId([7; 32]), watch::channel(BTreeSet::new()));
     let context = CertificateContext { named_cas, ..CertificateContext::empty(server.client()) };
     tokio::spawn(context.trust.clone().run(server.client().into(), "opamp-system".into()));
     tokio::spawn(async move { certificate_authority::run(&context).await });

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use fake_api_server::{ApiServer, Reaction, Request, Rule, Verb};
 use jiff::Timestamp;
 use opamp::InstanceUid;
 use opamp_operator_api::ObjectKey;
@@ -13,8 +14,7 @@ use tokio::{
 };
 
 use super::{
-    Eligibility, Member, Resources, agent_key,
-    api_server::{ApiServer, Crash},
+    Eligibility, Member, Resources, agent_key, api_server,
     certificate_secret::{holder, request},
     member, resources_of, uid,
 };
@@ -79,7 +79,7 @@ impl Bench {
                 sleep(Duration::from_millis(20)).await;
             }
         });
-        assert!(waited.await.is_ok(), "{what}: {:?}", self.server.writes());
+        assert!(waited.await.is_ok(), "{what}: {:?}", writes(&self.server));
     }
 
     pub(super) fn offered(&self, number: u8) -> Option<(Arc<AgentCertificate>, Arc<IssuedCertificateBundle>)> {
@@ -95,7 +95,7 @@ impl Bench {
 
     /// Writes these Agents, and replaces the fleets.
     pub(super) fn set(&self, resources: &Resources) {
-        resources.members.iter().for_each(|(key, member)| self.server.put("agents", &member.object(&key.namespace)));
+        resources.members.iter().for_each(|(key, member)| self.server.put("agents", member.object(&key.namespace)));
         self.context.fleet_cache.publish(resources.fleets.clone());
     }
 
@@ -104,13 +104,43 @@ impl Bench {
     }
 }
 
+/// Returns the writes in the server's log, each as method and path.
+fn writes(server: &ApiServer) -> Vec<String> {
+    let writes = server.requests().into_iter().filter(Request::is_write);
+    writes.map(|write| format!("{} {}", write.method, write.path)).collect()
+}
+
+/// The write at which the controller dies, counted from 1.
+#[derive(Clone, Copy, Debug)]
+enum Crash {
+    /// The server does not receive the write.
+    Before(usize),
+    /// The server applies the write, but the controller receives no answer.
+    After(usize),
+}
+
+impl Crash {
+    /// Cuts off that write and all later ones.
+    fn inject(self, server: &ApiServer) -> Rule {
+        let (first_lost, reaction) = match self {
+            Self::Before(number) => (number, Reaction::LoseRequest),
+            Self::After(number) => (number, Reaction::LoseResponse),
+        };
+        let mut writes = 0;
+        server.intercept(move |request| {
+            writes += usize::from(request.is_write());
+            (request.is_write() && writes >= first_lost).then(|| reaction.clone())
+        })
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn first_start_creates_all_ca_objects_and_second_start_writes_nothing() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of([]));
     bench.until("all objects exist", |bench| bench.trust.snapshot().revocations().is_some()).await;
     assert_eq!(
-        server.writes(),
+        writes(&server),
         [
             "POST /api/v1/namespaces/opamp-system/secrets",
             "POST /api/v1/namespaces/opamp-system/configmaps",
@@ -119,15 +149,15 @@ async fn first_start_creates_all_ca_objects_and_second_start_writes_nothing() {
         ]
     );
     drop(bench);
-    server.crash_at(None);
+    server.take_requests();
     let _bench = Bench::start(&server, &resources_of([]));
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(server.writes(), [""; 0]);
+    assert_eq!(writes(&server), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn submitted_csr_gets_a_trusted_certificate() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Agent)]));
     let requests = CertificateRequestSubmitter::new(server.client(), bench.certificates.clone(), bench.trust.clone());
     let (holder, request) = (holder(1), request(1));
@@ -147,11 +177,11 @@ async fn submitted_csr_gets_a_trusted_certificate() {
 
 #[tokio::test(start_paused = true)]
 async fn key_limit_per_agent_ignores_secrets_in_other_namespaces() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of([]));
     for _ in 0..4 {
         let elsewhere = CertificateHolder { namespace: "bank".into(), ..holder(1) };
-        server.put("secrets", &serde_json::to_value(elsewhere.request_secret(&request(1))).unwrap());
+        server.put("secrets", elsewhere.request_secret(&request(1)));
     }
     bench.until("they are known", |bench| bench.certificates.of_agent(&uid(1)).len() == 4).await;
     let requests = CertificateRequestSubmitter::new(server.client(), bench.certificates.clone(), bench.trust.clone());
@@ -168,8 +198,8 @@ async fn key_limit_per_agent_ignores_secrets_in_other_namespaces() {
 
 #[tokio::test(start_paused = true)]
 async fn rejected_csr_write_is_reported_with_only_the_http_status() {
-    let server = ApiServer::new();
-    server.forbid(&["secrets"]);
+    let server = api_server();
+    server.whenever(|request| request.resource == "secrets", Reaction::fail(403));
     let requests =
         CertificateRequestSubmitter::new(server.client(), CertificateCache::new(&Scope::All), TrustStore::new());
     let refused = requests.submit(&holder(1), &request(1), Validity::default(), Timestamp::now()).await.unwrap_err();
@@ -179,7 +209,7 @@ async fn rejected_csr_write_is_reported_with_only_the_http_status() {
 
 #[tokio::test(start_paused = true)]
 async fn revocation_is_published_within_1_second_and_restored_after_deletion() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
     bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
     let held = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().clone();
@@ -191,9 +221,9 @@ async fn revocation_is_published_within_1_second_and_restored_after_deletion() {
     let finalizers =
         || server.get("agents", "telemetry", &uid(1).to_string()).unwrap()["metadata"]["finalizers"].clone();
     bench.until("its Secret is gone", |bench| bench.certificates.of_agent(&uid(1)).is_empty()).await;
-    bench.until("the finalizer is removed", |_| finalizers() == json!([])).await;
-    let writes = server.writes();
-    let methods: Vec<_> = writes[5..].iter().filter_map(|write| write.split(' ').next()).collect();
+    bench.until("the finalizer is removed", |_| finalizers().is_null()).await;
+    let written = writes(&server);
+    let methods: Vec<_> = written[5..].iter().filter_map(|write| write.split(' ').next()).collect();
     assert_eq!(methods, ["PATCH", "PUT", "DELETE", "PATCH"], "finalizer, list, Secret, finalizer");
     server.delete("configmaps", "opamp-system", "opamp-crl");
     bench
@@ -204,11 +234,11 @@ async fn revocation_is_published_within_1_second_and_restored_after_deletion() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_finalizer_write_does_not_block_other_agents() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
     bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
     let held = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().clone();
-    server.forbid(&["agents"]);
+    server.whenever(|request| request.is_write() && request.resource == "agents", Reaction::fail(403));
     let members =
         [member(1, Eligibility::Revoked, KeyOrigin::Operator), member(2, Eligibility::Admitted, KeyOrigin::Operator)];
     bench.set(&resources_of(members));
@@ -230,7 +260,7 @@ fn many_agents(namespace: &str, count: u16, change: impl Fn(&mut Member)) -> Vec
 
 #[tokio::test(start_paused = true)]
 async fn large_fleet_does_not_delay_certificates_of_other_fleets() {
-    let server = ApiServer::new();
+    let server = api_server();
     let mut resources = resources_of(many_agents("alpha", 1_000, |_| ()).into_iter().chain([member(
         1,
         Eligibility::Admitted,
@@ -245,7 +275,7 @@ async fn large_fleet_does_not_delay_certificates_of_other_fleets() {
 
 #[tokio::test(start_paused = true)]
 async fn revocation_does_not_wait_for_1000_pending_writes() {
-    let server = ApiServer::new();
+    let server = api_server();
     let denied = || {
         many_agents("telemetry", 1_000, |member| {
             (member.eligibility, member.key_origin) = (Eligibility::Denied, KeyOrigin::Agent);
@@ -255,7 +285,7 @@ async fn revocation_does_not_wait_for_1000_pending_writes() {
     bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
     for (_, member) in denied() {
         let secret = CertificateHolder { agent: member.agent, ..holder(1) }.request_secret(&request(1));
-        server.put("secrets", &serde_json::to_value(secret).unwrap());
+        server.put("secrets", secret);
     }
     bench.until("all have asked", |bench| bench.certificates.all().len() == 1_001).await;
     bench.set(&resources_of(denied().into_iter().chain([member(1, Eligibility::Admitted, KeyOrigin::Agent)])));
@@ -272,7 +302,7 @@ async fn revocation_does_not_wait_for_1000_pending_writes() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_ca_secret_is_reported_and_not_changed() {
-    let server = ApiServer::new();
+    let server = api_server();
     drop(Bench::start(&server, &resources_of([])));
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls",
         "metadata": {"namespace": "opamp-system", "name": "opamp-ca"}, "data": {"tls.crt": "Y2FuYXJ5", "tls.key": ""}});
@@ -287,20 +317,21 @@ async fn invalid_ca_secret_is_reported_and_not_changed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_refused_write_of_the_ca_is_reported_and_retried_after_a_minute() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of([]));
     bench.until("all objects exist", |bench| bench.trust.snapshot().revocations().is_some()).await;
-    server.forbid(&["POST secrets"]);
+    let creates_secret = |request: &Request| request.verb == Verb::Create && request.resource == "secrets";
+    let forbidden = server.whenever(creates_secret, Reaction::fail(403));
     server.delete("secrets", "opamp-system", "opamp-ca");
     let fault = |bench: &Bench| bench.faults.borrow().authority.clone();
     bench.until("it is reported", |bench| fault(bench).is_some()).await;
     let expected = "cannot update opamp-ca: the API server rejected the request: 403 Forbidden";
     assert_eq!(fault(&bench).as_deref(), Some(expected));
-    let writes = server.writes().len();
+    let before = writes(&server).len();
     sleep(Duration::from_secs(59)).await;
     // Events of the watches cause further reconciles.
-    assert!(server.writes().len() < writes + 5, "not every second");
-    server.forbid(&[]);
+    assert!(writes(&server).len() < before + 5, "not every second");
+    forbidden.remove();
     bench.until("it is written", |bench| fault(bench).is_none()).await;
 }
 
@@ -314,18 +345,18 @@ async fn next_leader_recovers_after_a_crash_at_any_certificate_write() {
     };
     for number in 1..=9 {
         for crash in [Crash::Before(number), Crash::After(number)] {
-            let server = ApiServer::new();
+            let server = api_server();
             let name = |number: u8| {
                 let secret = serde_json::to_value(holder(number).request_secret(&request(number))).unwrap();
                 server.put("secrets", &secret);
                 secret["metadata"]["name"].as_str().unwrap().to_owned()
             };
             let (asked, refused) = (name(1), name(4));
-            server.crash_at(Some(crash));
+            let outage = crash.inject(&server);
             let killed = Bench::start(&server, &members());
             sleep(Duration::from_secs(3)).await;
             drop(killed);
-            server.crash_at(None);
+            outage.remove();
             let bench = Bench::start(&server, &members());
             bench
                 .until("all are issued", |bench| {
@@ -348,7 +379,7 @@ async fn next_leader_recovers_after_a_crash_at_any_certificate_write() {
 
 #[tokio::test(start_paused = true)]
 async fn running_controller_keeps_the_ca_trusted_after_its_objects_are_deleted() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
     bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
     let previous = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().issuer;
@@ -364,7 +395,7 @@ async fn running_controller_keeps_the_ca_trusted_after_its_objects_are_deleted()
 
 #[tokio::test(start_paused = true)]
 async fn next_leader_restores_deleted_revocations_and_trust_in_the_previous_ca() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
     bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
     let held = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().clone();
@@ -391,7 +422,7 @@ async fn interrupted_ca_rotation_creates_one_new_ca_and_trusts_both() {
     let members = || resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]);
     let cases = (1..=4).flat_map(|number| [Crash::Before(number), Crash::After(number)]);
     for crash in cases {
-        let server = ApiServer::new();
+        let server = api_server();
         let bench = Bench::start(&server, &members());
         bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
         let previous = bench.certificates.of_agent(&uid(1))[0].certificates().next().unwrap().issuer;
@@ -399,11 +430,11 @@ async fn interrupted_ca_rotation_creates_one_new_ca_and_trusts_both() {
         let mut secret = server.get("secrets", "opamp-system", "opamp-ca").unwrap();
         secret["metadata"]["annotations"]["opamp.dev/rotate"] = json!("2026-11-29");
         server.put("secrets", &secret);
-        server.crash_at(Some(crash));
+        let outage = crash.inject(&server);
         let killed = Bench::start(&server, &members());
         sleep(Duration::from_secs(3)).await;
         drop(killed);
-        server.crash_at(None);
+        outage.remove();
         let bench = Bench::start(&server, &members());
         let signs = |bench: &Bench| bench.trust.snapshot().revocations().map(|list| list.signed_by);
         bench.until("a new CA signs", |bench| signs(bench).is_some_and(|signer| signer != previous)).await;
@@ -418,29 +449,29 @@ async fn interrupted_ca_rotation_creates_one_new_ca_and_trusts_both() {
 
 #[tokio::test(start_paused = true)]
 async fn issues_2000_certificates_within_the_write_rate_limit() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of(many_agents("telemetry", 2_000, |_| ())));
     let start = Instant::now();
     bench.until("all are issued", |bench| bench.certificates.all().len() == 2_000).await;
     let took = start.elapsed().as_secs_f64();
     assert!((95.0..120.0).contains(&took), "10 at once and 20 a second: {took}");
-    assert_eq!(server.writes().len(), 2_000 + 4, "one write each");
+    assert_eq!(writes(&server).len(), 2_000 + 4, "one write each");
 }
 
 #[tokio::test(start_paused = true)]
 async fn simultaneous_revocations_share_one_write_of_the_list() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of(many_agents("telemetry", 200, |_| ())));
     bench.until("all have a certificate", |bench| bench.certificates.all().len() == 200).await;
     bench.set(&resources_of(many_agents("telemetry", 200, |member| member.eligibility = Eligibility::Revoked)));
     bench.until("the Secrets are deleted", |bench| bench.certificates.all().is_empty()).await;
     assert_eq!(bench.trust.snapshot().revocations().unwrap().revocations.count(), 200);
-    assert_eq!(server.writes().iter().filter(|write| write.starts_with("PUT")).count(), 1);
+    assert_eq!(writes(&server).iter().filter(|write| write.starts_with("PUT")).count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn agent_that_is_denied_while_it_waits_for_its_turn_gets_no_certificate() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of(many_agents("telemetry", 100, |_| ())));
     for eligibility in [Eligibility::Admitted, Eligibility::Denied] {
         sleep(Duration::from_secs(1)).await;
@@ -452,7 +483,7 @@ async fn agent_that_is_denied_while_it_waits_for_its_turn_gets_no_certificate() 
 
 #[tokio::test(start_paused = true)]
 async fn agents_get_certificates_as_soon_as_their_fleet_issues_them() {
-    let server = ApiServer::new();
+    let server = api_server();
     let agent = member(1, Eligibility::Admitted, KeyOrigin::Operator);
     let bench = Bench::start(&server, &Resources { fleets: Vec::new(), ..resources_of([agent]) });
     sleep(Duration::from_secs(10)).await;
@@ -462,12 +493,12 @@ async fn agents_get_certificates_as_soon_as_their_fleet_issues_them() {
 
 #[tokio::test(start_paused = true)]
 async fn new_leader_adds_the_finalizer_before_it_updates_the_list() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Admitted, KeyOrigin::Operator)]));
     bench.until("the certificate is issued", |bench| bench.issued(&uid(1)) == 1).await;
     drop(bench);
-    server.crash_at(None);
+    server.take_requests();
     let bench = Bench::start(&server, &resources_of([member(1, Eligibility::Revoked, KeyOrigin::Operator)]));
-    bench.until("the revocation is complete", |_| server.writes().len() == 4).await;
-    assert!(server.writes()[0].starts_with("PATCH"), "{:?}", server.writes());
+    bench.until("the revocation is complete", |_| writes(&server).len() == 4).await;
+    assert!(writes(&server)[0].starts_with("PATCH"), "{:?}", writes(&server));
 }

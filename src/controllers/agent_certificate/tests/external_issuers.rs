@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use fake_api_server::ApiServer;
 use jiff::Timestamp;
 use opamp_operator_api::ObjectKey;
 use rcgen::{CertificateParams, CertificateSigningRequestParams, DnType, KeyPair};
@@ -10,8 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    Eligibility, Resources,
-    api_server::ApiServer,
+    Eligibility, Resources, api_server, certificate_requests,
     certificate_secret::{holder, merge, request},
     controller::Bench,
     member, resources_of, uid,
@@ -68,8 +68,8 @@ const REQUESTS: &str = "certificaterequests";
 
 #[tokio::test(start_paused = true)]
 async fn external_certificate_is_accepted_only_if_its_secret_contains_it() {
-    let server = ApiServer::new();
-    server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
+    let server = api_server();
+    server.put("secrets", holder(1).request_secret(&request(1)));
     let bench = Bench::start(&server, &two_agents());
     bench.until("both requests exist", |_| server.list(REQUESTS).len() == 2).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
@@ -107,8 +107,8 @@ async fn rejects_external_certificate_with_another_key_or_subject() {
             "the issuer returned an unusable certificate: the certificate contains more than was requested: its subject must be empty, or contain only the agent's instance_uid as common name",
         ),
     ] {
-        let server = ApiServer::new();
-        server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
+        let server = api_server();
+        server.put("secrets", holder(1).request_secret(&request(1)));
         let mut resources = two_agents();
         resources.members.retain(|_, member| member.agent == uid(1));
         let bench = Bench::start(&server, &resources);
@@ -132,8 +132,8 @@ async fn csr_with_a_foreign_subject_is_not_sent_to_the_external_issuer() {
     parameters.distinguished_name.push(DnType::OrganizationName, "system:masters");
     let pem = parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
     let foreign = CertificateRequest::check(pem.as_bytes(), uid(1), |_| false).unwrap();
-    let server = ApiServer::new();
-    server.put("secrets", &serde_json::to_value(holder(1).request_secret(&foreign)).unwrap());
+    let server = api_server();
+    server.put("secrets", holder(1).request_secret(&foreign));
     let mut resources = two_agents();
     resources.members.retain(|_, member| member.agent == uid(1));
     let bench = Bench::start(&server, &resources);
@@ -146,7 +146,7 @@ async fn csr_with_a_foreign_subject_is_not_sent_to_the_external_issuer() {
 
 /// Returns only agent 1, whose request is waiting.
 fn asking(server: &ApiServer) -> Resources {
-    server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
+    server.put("secrets", holder(1).request_secret(&request(1)));
     let mut resources = two_agents();
     resources.members.retain(|_, member| member.agent == uid(1));
     resources
@@ -154,7 +154,7 @@ fn asking(server: &ApiServer) -> Resources {
 
 #[tokio::test(start_paused = true)]
 async fn failed_certificate_request_is_recreated_when_the_agent_requests_again() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &asking(&server));
     bench.until("the request exists", |_| server.list(REQUESTS).len() == 1).await;
     let failed = json!({"conditions": [{"type": "Ready", "status": "False", "reason": "Failed", "message": "away"}]});
@@ -177,7 +177,7 @@ async fn failed_certificate_request_is_recreated_when_the_agent_requests_again()
 
 #[tokio::test(start_paused = true)]
 async fn changed_fleet_issuer_gets_the_pending_request_immediately() {
-    let server = ApiServer::new();
+    let server = api_server();
     let mut resources = asking(&server);
     let bench = Bench::start(&server, &resources);
     bench.until("the first is asked", |_| server.list(REQUESTS).len() == 1).await;
@@ -193,15 +193,15 @@ async fn changed_fleet_issuer_gets_the_pending_request_immediately() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_cert_manager_is_reported_and_issuance_starts_once_installed() {
-    let server = ApiServer::new();
-    server.remove_kinds(&[REQUESTS]);
-    server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
+    let server = api_server();
+    server.uninstall(REQUESTS);
+    server.put("secrets", holder(1).request_secret(&request(1)));
     let bench = Bench::start(&server, &two_agents());
     let fleet = ObjectKey::new("telemetry", "edge");
     let reported = |bench: &Bench| bench.faults.borrow().fleets.get(&fleet).cloned();
     bench.until("the fault is reported", |bench| reported(bench).is_some()).await;
     assert!(reported(&bench).unwrap().starts_with("cert-manager is not installed"));
-    server.remove_kinds(&[]);
+    server.install(certificate_requests());
     bench.until("both requests exist", |_| server.list(REQUESTS).len() == 2).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
     for object in server.list(REQUESTS) {
@@ -221,7 +221,7 @@ async fn missing_cert_manager_is_reported_and_issuance_starts_once_installed() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_message_contains_the_cmctl_approve_command() {
-    let server = ApiServer::new();
+    let server = api_server();
     let bench = Bench::start(&server, &asking(&server));
     bench.until("the request exists", |_| server.list(REQUESTS).len() == 1).await;
     let name = server.list(REQUESTS)[0]["metadata"]["name"].as_str().unwrap().to_owned();
@@ -233,24 +233,28 @@ async fn waiting_message_contains_the_cmctl_approve_command() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_cert_manager_is_reported_before_the_first_request() {
-    let server = ApiServer::new();
-    server.remove_kinds(&[REQUESTS]);
+    let server = api_server();
+    server.uninstall(REQUESTS);
     let mut resources = two_agents();
     resources.members.clear();
     let bench = Bench::start(&server, &resources);
     let reported = |bench: &Bench| bench.faults.borrow().fleets.get(&ObjectKey::new("telemetry", "edge")).cloned();
-    for (unknown, expected) in [(&[REQUESTS][..], true), (&[], false), (&[REQUESTS], true)] {
-        server.remove_kinds(unknown);
+    for is_missing in [true, false, true] {
+        if is_missing {
+            server.uninstall(REQUESTS);
+        } else {
+            server.install(certificate_requests());
+        }
         let start = Instant::now();
-        bench.until("the fault is reported", |bench| reported(bench).is_some() == expected).await;
+        bench.until("the fault is reported", |bench| reported(bench).is_some() == is_missing).await;
         assert!(start.elapsed() < Duration::from_secs(6), "{:?}", start.elapsed());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn late_approval_issues_the_certificate_within_3_seconds() {
-    let server = ApiServer::new();
-    server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
+    let server = api_server();
+    server.put("secrets", holder(1).request_secret(&request(1)));
     let bench = Bench::start(&server, &two_agents());
     bench.until("both requests exist", |_| server.list(REQUESTS).len() == 2).await;
     tokio::time::sleep(Duration::from_secs(3_600)).await;
@@ -265,7 +269,7 @@ async fn late_approval_issues_the_certificate_within_3_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_issuer_is_reported_until_it_signs_a_request() {
-    let server = ApiServer::new();
+    let server = api_server();
     let mut resources = asking(&server);
     let bench = Bench::start(&server, &resources);
     let requests = || server.list(REQUESTS);
@@ -333,8 +337,8 @@ async fn cert_manager_errors_are_reported_but_normal_waiting_is_not() {
 
 /// Starts the controllers with one request, to which cert-manager adds this condition.
 async fn start_with_request_condition(condition: &serde_json::Value) -> Bench {
-    let server = ApiServer::new();
-    server.put("secrets", &serde_json::to_value(holder(1).request_secret(&request(1))).unwrap());
+    let server = api_server();
+    server.put("secrets", holder(1).request_secret(&request(1)));
     let mut resources = two_agents();
     resources.members.retain(|_, member| member.agent == uid(1));
     let bench = Bench::start(&server, &resources);

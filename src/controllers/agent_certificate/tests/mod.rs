@@ -1,6 +1,5 @@
 //! Tests of both certificate controllers, and the agents and fleets that they share.
 
-mod api_server;
 mod client_ca_owners;
 mod cluster;
 mod controller;
@@ -12,10 +11,11 @@ mod random_events;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use fake_api_server::{ApiServer, Kind};
 use jiff::Timestamp;
-use kube::Client;
+use kube::{Client, CustomResourceExt as _};
 use opamp::InstanceUid;
-use opamp_operator_api::ObjectKey;
+use opamp_operator_api::{ObjectKey, agent::Agent};
 use opamp_operator_core::{
     agent_summary::AgentSummary,
     fixtures,
@@ -118,6 +118,15 @@ fn member(number: u8, eligibility: Eligibility, key_origin: KeyOrigin) -> (Objec
 
 fn agent_key(namespace: &str, agent: &InstanceUid) -> ObjectKey {
     ObjectKey::new(namespace, agent.to_string())
+}
+
+/// Returns the API server of a cluster that has cert-manager.
+fn api_server() -> ApiServer {
+    ApiServer::with_kinds([Agent::crd().into(), certificate_requests()])
+}
+
+fn certificate_requests() -> Kind {
+    Kind::custom("cert-manager.io/v1", "CertificateRequest", "certificaterequests")
 }
 
 /// The Agents and fleets of a cluster.
