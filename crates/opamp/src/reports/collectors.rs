@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The `service.name` of the bridge.
-pub(crate) const BRIDGE_SERVICE_NAME: &str = "io.opentelemetry.operator-opamp-bridge";
+pub(crate) const OTEL_BRIDGE_SERVICE_NAME: &str = "io.opentelemetry.operator-opamp-bridge";
 /// Maximum number of collectors of one bridge. A bridge that manages more gets no configuration.
 const COLLECTORS_LIMIT: usize = 128;
 /// Maximum length of `namespace/name` in Kubernetes.
@@ -29,7 +29,7 @@ const RECHECK_PERIOD: Duration = Duration::from_secs(120);
 
 /// What a bridge has reported about its collectors.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct BridgedCollectors {
+pub struct OtelBridgeCollectors {
     /// The first level of the health tree.
     pub health: Vec<CollectorHealth>,
     /// The configuration that the server does not send, with the reason for users.
@@ -51,7 +51,7 @@ pub struct CollectorHealth {
     pub status: String,
 }
 
-impl BridgedCollectors {
+impl OtelBridgeCollectors {
     pub(super) fn memory_bytes(&self) -> usize {
         let health = self.health.iter().flat_map(|it| [&it.name, &it.status]);
         health.chain(self.managed.iter().flatten()).map(|text| text_bytes(text)).sum()

@@ -42,7 +42,7 @@ pub struct AgentRecord {
     /// Custom capabilities, which the specification does not define.
     pub custom_capabilities: thin_vec::ThinVec<String>,
     /// `None` unless the agent is the OpAMP bridge of the OpenTelemetry operator.
-    pub collectors: Option<Box<collectors::BridgedCollectors>>,
+    pub collectors: Option<Box<collectors::OtelBridgeCollectors>>,
 }
 
 impl AgentRecord {
@@ -70,7 +70,7 @@ impl AgentRecord {
             + details.packages.as_deref().map_or(0, PackageReports::memory_bytes)
             + component_names.map(|names| text_bytes(names)).sum::<usize>()
             + custom_capabilities.iter().map(|name| text_bytes(name)).sum::<usize>()
-            + collectors.as_deref().map_or(0, collectors::BridgedCollectors::memory_bytes)
+            + collectors.as_deref().map_or(0, collectors::OtelBridgeCollectors::memory_bytes)
     }
 }
 

@@ -10,18 +10,18 @@ use crate::{
         EncodedOffer, OfferKind,
         history::{OfferTarget, OfferTrigger},
     },
-    reports::collectors::BRIDGE_SERVICE_NAME,
+    reports::collectors::OTEL_BRIDGE_SERVICE_NAME,
     time::Now,
 };
 
 impl Session {
-    fn is_bridge(&self) -> bool {
+    fn is_otel_bridge(&self) -> bool {
         self.record.description.as_ref().and_then(|attributes| attributes.get("service.name"))
-            == Some(BRIDGE_SERVICE_NAME)
+            == Some(OTEL_BRIDGE_SERVICE_NAME)
     }
 
     pub(super) fn apply_collectors(&mut self, message: &AgentToServer, now: Now, effects: &mut Effects) {
-        if !self.is_bridge() {
+        if !self.is_otel_bridge() {
             self.record.collectors = None;
             return;
         }
@@ -44,7 +44,7 @@ impl Session {
         now: Now,
         effects: &mut Effects,
     ) -> bool {
-        if !self.is_bridge() {
+        if !self.is_otel_bridge() {
             return false;
         }
         let is_stale = self.record.collectors.as_ref().is_some_and(|it| it.is_stale_for(offer, now.instant));
