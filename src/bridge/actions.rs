@@ -9,10 +9,9 @@ use opamp::{
 };
 use opamp_operator_api::identity::Identity;
 use opamp_operator_core::fleets::FleetEntry;
-use prometheus_client::metrics::counter::Counter;
 
 use super::{
-    client::AgentClient, connections::Detachment, metrics::SessionMetrics, redaction::KnownSecrets,
+    client::AgentClient, connections::IndexChange, metrics::CountedEvent, redaction::KnownSecrets,
     submission_queue::CertificateSubmission,
 };
 use crate::{
@@ -20,51 +19,70 @@ use crate::{
     certificates::certificate_secret::CertificateHolder,
 };
 
-/// The result of a decision. The bridge performs it after it has unlocked the agent.
+/// The result of a decision.
 #[derive(Default)]
 #[must_use]
 pub struct AgentActions {
+    /// How the index of WebSockets follows the session. The bridge applies these while the agent is still locked.
+    pub index_changes: Vec<IndexChange>,
+    /// The side effects, in their order. The bridge performs them after it has unlocked the agent.
+    pub list: Vec<AgentAction>,
     /// The messages for the connection that caused the decision.
     pub replies: Vec<Outbound>,
-    /// The other actions, in their order.
-    pub list: Vec<AgentAction>,
 }
 
 /// One side effect.
 pub enum AgentAction {
     /// Queues a message for a WebSocket.
-    Send(ConnectionId, Outbound),
+    Send {
+        socket: ConnectionId,
+        message: Outbound,
+    },
     /// Makes the task of a WebSocket push what is due.
     Wake(ConnectionId),
     Ping(ConnectionId),
-    /// Removes the agent from a WebSocket that it no longer uses.
-    Detach(ConnectionId, Detachment),
     WriteStatus(Urgency),
     SetDeadline(Instant),
     /// Reads a fleet again, because another replica knows a later state of it.
     RefreshFleet(Arc<FleetEntry>),
-    /// Reserves a slot in which the agent of this client waits for approval by the users of this fleet.
-    ReserveApprovalSlot(Arc<FleetEntry>, AgentClient),
+    /// Issues or refuses the ticket with which the agent of this client waits for approval in this fleet.
+    RequestApprovalTicket {
+        fleet: Arc<FleetEntry>,
+        client: AgentClient,
+    },
     /// Renders the files of the agent of this client in the background.
     Render(AgentClient),
-    StoreText(ReportedText),
+    StoreEffectiveConfig(ReportedEffectiveConfig),
     /// Passes on a message from the agent, with the fleet that admits it.
-    Publish(Option<Arc<FleetEntry>>, OneTimeMessage),
+    Publish {
+        fleet: Option<Arc<FleetEntry>>,
+        message: OneTimeMessage,
+    },
     SubmitRequest(CertificateSubmission),
-    AuditRefusedRequest(CertificateHolder, String),
+    AuditRefusedRequest {
+        holder: CertificateHolder,
+        reason: String,
+    },
     Audit(AccessDecision),
     /// Remembers, counts and audits the new instance UID of a client.
-    RecordNewUid(AgentClient, InstanceUid, ReidentificationReason),
+    RecordNewUid {
+        client: AgentClient,
+        new_uid: InstanceUid,
+        reason: ReidentificationReason,
+    },
     /// Tells the fleet that an agent without a valid certificate has enrolled again with this identity.
-    ReportReenrollment(Arc<FleetEntry>, Identity),
-    Count(fn(&SessionMetrics) -> &Counter),
+    ReportReenrollment {
+        fleet: Arc<FleetEntry>,
+        identity: Identity,
+    },
+    Count(CountedEvent),
 }
 
 /// An effective configuration that the agent's fleet wants to store.
-pub struct ReportedText {
-    pub text: EffectiveConfigText,
+pub struct ReportedEffectiveConfig {
+    pub content: EffectiveConfigText,
     pub summary: EffectiveConfigSummary,
     pub fleet: Arc<FleetEntry>,
-    /// The secrets that the text may contain.
+    /// The secrets that the content may contain.
     pub secrets: KnownSecrets,
 }

@@ -42,15 +42,15 @@ pub struct AgentAssignment {
     /// The assignment that the status shows.
     in_status: Option<Arc<Assignment>>,
     /// Since when the status does not show a change because the assignment will probably change again soon.
-    debounced_since: Option<Box<Instant>>,
-    /// The epoch of the fleet that this replica no longer waits for.
-    skipped_fleet_epoch: i64,
+    debounced_since: Option<Instant>,
+    /// The rollout epoch that this replica no longer waits for.
+    skipped_rollout_epoch: i64,
     /// Whether a task renders the agent's files, or waits for its turn to do so.
-    pub is_rendering: bool,
+    is_rendering: bool,
     /// The files behind the offer in `assignment`.
     files: Option<Arc<AgentFiles>>,
     /// The secrets of the agent's last fleet. The agent may still quote them after that fleet is gone.
-    pub known_secrets: Option<Arc<Credentials>>,
+    known_secrets: Option<Arc<Credentials>>,
 }
 
 /// The connection settings of an agent's fleet.
@@ -78,9 +78,10 @@ impl DesiredConnectionSettings<'_> {
     }
 }
 
-/// Where an assignment gets new files from.
+/// Where an assignment and its files come from.
 #[derive(Clone, Copy)]
-pub struct FilesInput<'a> {
+pub struct AssignmentSource<'a> {
+    pub fleets: &'a FleetSnapshot,
     /// The files that the bridge has rendered for this decision.
     pub rendered: Option<&'a Arc<AgentFiles>>,
     /// Pays for files that are quick to create.
@@ -96,6 +97,13 @@ pub struct AssignmentUpdate {
     pub outdated: Option<Arc<FleetEntry>>,
 }
 
+/// What all outcomes with a loaded revision have in common.
+struct AssignedRevision<'a> {
+    fleet: &'a FleetEntry,
+    rollout_epoch: i64,
+    connection: Option<&'a MemberConnectionSettings>,
+}
+
 impl AgentAssignment {
     /// Marks the assignment as outdated, because the agent or the namespace of its object has changed.
     pub fn invalidate(&mut self) {
@@ -105,7 +113,7 @@ impl AgentAssignment {
     /// Releases the fleet of a disconnected agent, to save memory.
     pub fn free_memory(&mut self) {
         let known_secrets = self.known_secrets.take();
-        *self = Self { skipped_fleet_epoch: self.skipped_fleet_epoch, known_secrets, ..Self::default() };
+        *self = Self { skipped_rollout_epoch: self.skipped_rollout_epoch, known_secrets, ..Self::default() };
     }
 
     /// Returns whether the assignment is based on this snapshot or a later one, and has its files.
@@ -113,10 +121,34 @@ impl AgentAssignment {
         self.generation.is_some_and(|generation| generation >= fleets.generation())
     }
 
-    /// Returns whether the assignment waits for its files.
-    pub fn needs_rendering(&self) -> bool {
+    /// Returns whether the caller must start a task that renders the agent's files.
+    pub fn begin_rendering(&mut self) -> bool {
+        if self.is_rendering || !self.waits_for_files() {
+            return false;
+        }
+        self.is_rendering = true;
+        true
+    }
+
+    pub fn finish_rendering(&mut self) {
+        self.is_rendering = false;
+    }
+
+    fn waits_for_files(&self) -> bool {
         self.generation.is_none()
             && matches!(self.assignment.as_deref(), Some(Assignment::Matched(_, AssignmentOutcome::NotLoaded)))
+    }
+
+    /// Remembers the secrets of the agent's fleet, if this replica has read them.
+    pub fn remember_secrets(&mut self) {
+        if let Some(credentials) = self.fleet().and_then(|fleet| fleet.credentials.clone()) {
+            self.known_secrets = Some(credentials);
+        }
+    }
+
+    /// Returns the secrets of the last fleet that admitted the agent.
+    pub fn known_secrets(&self) -> Option<Arc<Credentials>> {
+        self.known_secrets.clone()
     }
 
     /// Returns the agent's files.
@@ -126,26 +158,27 @@ impl AgentAssignment {
 
     /// Forgets files that did not fit into the memory, so that they are rendered again. Returns whether there were any.
     pub fn retry_files(&mut self) -> bool {
-        let refused = self.files.take_if(|files| matches!(files.offer, Err(OfferError::OverBudget(_))));
-        if refused.is_some() {
-            self.invalidate();
+        let Some(files) = &self.files else { return false };
+        if !matches!(files.offer, Err(OfferError::OverBudget(_))) {
+            return false;
         }
-        refused.is_some()
+        self.files = None;
+        self.invalidate();
+        true
     }
 
     /// Updates the agent's fleet if it may have changed. Updates the status, too, but delays changes that are probably
-    /// temporary. `last_offered` is the revision in the agent's object. Ignores snapshots
-    /// that are older than the current one.
+    /// temporary. `last_offered` is the revision in the agent's object. Ignores snapshots that are older than the
+    /// current one.
     pub fn refresh(
         &mut self,
-        fleets: &FleetSnapshot,
         input: &AssignmentInput<'_>,
-        source: FilesInput<'_>,
+        source: AssignmentSource<'_>,
         last_offered: Option<&RevisionSummary>,
         now: Instant,
     ) -> AssignmentUpdate {
-        if !self.is_current(fleets) {
-            self.assign(fleets, input, source);
+        if !self.is_current(source.fleets) {
+            self.assign(input, source);
         } else if self.debounced_since.is_none() {
             return AssignmentUpdate::default();
         }
@@ -153,16 +186,19 @@ impl AgentAssignment {
     }
 
     /// Looks up the assignment. It stays outdated if its files would take long to render.
-    fn assign(&mut self, fleets: &FleetSnapshot, input: &AssignmentInput<'_>, source: FilesInput<'_>) {
+    fn assign(&mut self, input: &AssignmentInput<'_>, source: AssignmentSource<'_>) {
+        let AssignmentSource { fleets, rendered, account } = source;
         let previous = self.files.take();
         self.generation = Some(fleets.generation());
         let next = fleets.assign(input, |revision: &LoadedRevision, attributes: &Attributes| {
-            self.files = revision.known_files(&input.uid, attributes, source.rendered.into_iter().chain(&previous));
-            if self.files.is_none() && revision.is_quick(attributes) {
-                self.files = Some(revision.files(&input.uid, attributes, fleets.policy().secrets, source.account));
-            }
-            if self.files.is_none() {
-                self.generation = None;
+            let known = [rendered, previous.as_ref()].into_iter().flatten();
+            if let Some(files) = revision.known_files(&input.uid, attributes, known) {
+                self.files = Some(files);
+            } else if revision.is_quick(attributes) {
+                self.files = Some(revision.files(&input.uid, attributes, fleets.policy().secrets, account));
+            } else {
+                self.files = None;
+                self.invalidate();
             }
             self.files.clone()
         });
@@ -173,16 +209,21 @@ impl AgentAssignment {
     fn update_status(&mut self, last_offered: Option<&RevisionSummary>, now: Instant) -> AssignmentUpdate {
         let Some(next) = self.assignment.clone() else { return AssignmentUpdate::default() };
         let urgency = urgency(self.in_status.as_deref(), &next);
-        let lag = last_offered.filter(|last_offered| self.is_behind(last_offered));
-        if lag.is_some() || urgency.is_some() && self.is_temporary(&next) {
-            let outdated = self.fleet().filter(|_| lag.is_some() && self.debounced_since.is_none()).cloned();
-            let since = **self.debounced_since.get_or_insert_with(|| Box::new(now));
-            if now.saturating_duration_since(since) < STATUS_DEBOUNCE {
+        let is_behind = self.is_behind(last_offered);
+        let is_temporary_change = urgency.is_some() && self.is_temporary(&next);
+        if is_behind || is_temporary_change {
+            let Some(since) = self.debounced_since else {
+                self.debounced_since = Some(now);
+                let outdated = if is_behind { self.fleet().cloned() } else { None };
                 return AssignmentUpdate { urgency: None, outdated };
+            };
+            if now.saturating_duration_since(since) < STATUS_DEBOUNCE {
+                return AssignmentUpdate::default();
             }
         }
-        if let Some(last_offered) = lag {
-            self.skipped_fleet_epoch = last_offered.rollout_epoch;
+        // This replica has waited long enough for the later state of the fleet.
+        if is_behind && let Some(last_offered) = last_offered {
+            self.skipped_rollout_epoch = last_offered.rollout_epoch;
         }
         self.debounced_since = None;
         // Replace the value even if both show the same, so that the previous state of the fleet is released.
@@ -203,14 +244,14 @@ impl AgentAssignment {
         }
     }
 
-    /// Returns the fleet with the epoch and the connection settings of the agent's revision, if this is loaded.
-    fn assigned(&self) -> Option<(&Arc<FleetEntry>, i64, Option<&MemberConnectionSettings>)> {
+    /// Returns the agent's revision, if it is loaded.
+    fn assigned(&self) -> Option<AssignedRevision<'_>> {
         let Some(Assignment::Matched(fleet, outcome)) = self.assignment.as_deref() else { return None };
         match outcome {
             AssignmentOutcome::Offered { rollout_epoch: epoch, connection, .. }
             | AssignmentOutcome::NotRendered { rollout_epoch: epoch, connection, .. }
             | AssignmentOutcome::Withheld { rollout_epoch: epoch, connection, .. } => {
-                Some((fleet, *epoch, connection.as_ref()))
+                Some(AssignedRevision { fleet, rollout_epoch: *epoch, connection: connection.as_ref() })
             }
             AssignmentOutcome::NoRevision | AssignmentOutcome::NotLoaded => None,
         }
@@ -218,22 +259,21 @@ impl AgentAssignment {
 
     /// Returns whether another replica has offered the agent a revision of this fleet that this replica does not know
     /// yet.
-    pub fn is_behind(&self, last_offered: &RevisionSummary) -> bool {
-        self.assigned().is_some_and(|(fleet, epoch, _)| {
-            *fleet.uid == *last_offered.fleet_uid
-                && epoch < last_offered.rollout_epoch
-                && self.skipped_fleet_epoch < last_offered.rollout_epoch
-        })
+    pub fn is_behind(&self, last_offered: Option<&RevisionSummary>) -> bool {
+        let Some(last_offered) = last_offered else { return false };
+        let Some(assigned) = self.assigned() else { return false };
+        *assigned.fleet.uid == *last_offered.fleet_uid
+            && assigned.rollout_epoch < last_offered.rollout_epoch
+            && self.skipped_rollout_epoch < last_offered.rollout_epoch
     }
 
     /// Returns the current offer. It is empty while it may be older than what the agent already has.
     pub fn offer(&self, last_offered: Option<&RevisionSummary>) -> Offer {
+        if self.is_behind(last_offered) {
+            return Offer::default();
+        }
         match self.assignment.as_deref() {
-            Some(Assignment::Matched(_, AssignmentOutcome::Offered { offer, .. }))
-                if !last_offered.is_some_and(|last_offered| self.is_behind(last_offered)) =>
-            {
-                offer.clone()
-            }
+            Some(Assignment::Matched(_, AssignmentOutcome::Offered { offer, .. })) => offer.clone(),
             Some(Assignment::Matched(..) | Assignment::Unmatched(_)) | None => Offer::default(),
         }
     }
@@ -249,10 +289,13 @@ impl AgentAssignment {
 
     /// Returns the connection settings of the agent's fleet. They are independent of the configuration in the offer.
     pub fn desired_connection_settings(&self, last_offered: Option<&RevisionSummary>) -> DesiredConnectionSettings<'_> {
-        match self.assigned().filter(|_| !last_offered.is_some_and(|last_offered| self.is_behind(last_offered))) {
-            Some((fleet, _, Some(connection))) => DesiredConnectionSettings::Settings { fleet, connection },
-            Some((_, _, None)) => DesiredConnectionSettings::Nothing,
-            None => DesiredConnectionSettings::Undetermined,
+        if self.is_behind(last_offered) {
+            return DesiredConnectionSettings::Undetermined;
+        }
+        let Some(assigned) = self.assigned() else { return DesiredConnectionSettings::Undetermined };
+        match assigned.connection {
+            Some(connection) => DesiredConnectionSettings::Settings { fleet: assigned.fleet, connection },
+            None => DesiredConnectionSettings::Nothing,
         }
     }
 
@@ -267,16 +310,19 @@ impl AgentAssignment {
             && matches!(self.assignment.as_deref(), Some(Assignment::Unmatched(UnmatchedReason::NotAdmitted)))
     }
 
-    /// Returns the assignment that the status shows, and the namespace of its fleet. `None` if there is nothing to show
-    /// yet.
-    pub fn in_status(&self) -> Option<(AssignmentView, Option<&str>)> {
-        let in_status = self.in_status.as_deref()?;
-        Some((view(in_status), fleet_of(in_status).map(|fleet| &*fleet.namespace)))
+    /// Returns the assignment that the status shows. `None` if there is nothing to show yet.
+    pub fn view_in_status(&self) -> Option<AssignmentView> {
+        self.in_status.as_deref().map(view)
+    }
+
+    /// Returns the namespace of the fleet that the status shows.
+    pub fn namespace_in_status(&self) -> Option<&str> {
+        Some(&fleet_of(self.in_status.as_deref()?)?.namespace)
     }
 
     /// Returns when to check the assignment again, unless something else happens before.
     pub fn deadline(&self) -> Option<Instant> {
-        self.debounced_since.as_ref().and_then(|since| since.checked_add(STATUS_DEBOUNCE))
+        self.debounced_since?.checked_add(STATUS_DEBOUNCE)
     }
 }
 
@@ -287,38 +333,53 @@ fn fleet_of(assignment: &Assignment) -> Option<&Arc<FleetEntry>> {
     }
 }
 
-/// Returns the fleet and the hash of the configuration that it offers.
-fn offered(assignment: &Assignment) -> Option<(&str, Option<OfferHash>)> {
-    let Assignment::Matched(fleet, AssignmentOutcome::Offered { offer, .. }) = assignment else { return None };
-    Some((fleet.uid.as_str(), offer.remote_config.as_ref().map(|config| config.hash)))
+/// Returns whether the same fleet offers the same configuration in both assignments.
+fn offers_same(previous: &Assignment, next: &Assignment) -> bool {
+    let Assignment::Matched(previous_fleet, AssignmentOutcome::Offered { offer: previous, .. }) = previous else {
+        return false;
+    };
+    let Assignment::Matched(next_fleet, AssignmentOutcome::Offered { offer: next, .. }) = next else { return false };
+    previous_fleet.uid == next_fleet.uid && config_hash(previous) == config_hash(next)
 }
 
-/// Returns the urgency of a change. `None` if the status stays the same. A change of only the revision is least urgent,
-/// because the agent gets nothing new.
+fn config_hash(offer: &Offer) -> Option<OfferHash> {
+    offer.remote_config.as_ref().map(|config| config.hash)
+}
+
+/// Returns the urgency of a change. `None` if the status stays the same.
 fn urgency(previous: Option<&Assignment>, next: &Assignment) -> Option<Urgency> {
-    let detail = |assignment: &Assignment| fleet_of(assignment).map(|fleet| fleet.effective_config);
-    if previous.is_some_and(|previous| shows_same(view(previous), &view(next)) && detail(previous) == detail(next)) {
+    if previous.is_some_and(|previous| shows_same(previous, next)) {
         return None;
     }
-    let offer = offered(next);
-    Some(if matches!(next, Assignment::Matched(_, AssignmentOutcome::NotRendered { .. })) {
-        Urgency::Failure
-    } else if offer.is_some() && offer == previous.and_then(offered) {
-        Urgency::Other
-    } else {
-        Urgency::Configuration
-    })
+    if matches!(next, Assignment::Matched(_, AssignmentOutcome::NotRendered { .. })) {
+        return Some(Urgency::Failure);
+    }
+    // Only the revision has changed, and the agent gets nothing new.
+    if previous.is_some_and(|previous| offers_same(previous, next)) {
+        return Some(Urgency::Other);
+    }
+    Some(Urgency::Configuration)
 }
 
-/// Returns whether two views result in the same status. A step of a rollout changes the epoch for all members.
-fn shows_same(mut previous: AssignmentView, next: &AssignmentView) -> bool {
-    if let (AssignmentView::Matched(previous), AssignmentView::Matched(next)) = (&mut previous, next)
-        && let FleetOfferView::Offer { revision, .. } = &mut previous.offer
-        && let Some(next) = next.offer.revision().filter(|next| next.is_shown_by(revision.rollout_epoch))
-    {
-        (revision.rollout_epoch, revision.attempt) = (next.rollout_epoch, next.attempt);
+/// Returns whether two assignments result in the same status.
+fn shows_same(previous: &Assignment, next: &Assignment) -> bool {
+    let detail = |assignment: &Assignment| fleet_of(assignment).map(|fleet| fleet.effective_config);
+    if detail(previous) != detail(next) {
+        return false;
     }
-    previous == *next
+    let mut previous = view(previous);
+    let next = view(next);
+    // A step of a rollout changes the rollout epoch for all members. That alone is no reason for a write.
+    if let AssignmentView::Matched(previous) = &mut previous
+        && let AssignmentView::Matched(next) = &next
+        && let FleetOfferView::Offer { revision: shown, .. } = &mut previous.offer
+        && let Some(next) = next.offer.revision()
+        && next.is_shown_by(shown.rollout_epoch)
+    {
+        shown.rollout_epoch = next.rollout_epoch;
+        shown.attempt = next.attempt;
+    }
+    previous == next
 }
 
 /// Returns the part of an assignment that the status shows.
@@ -332,16 +393,15 @@ fn view(assignment: &Assignment) -> AssignmentView {
             return AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects);
         }
     };
-    let revision = |hash: &RevisionHash, epoch: &i64| OfferedRevision::new(fleet, *hash, *epoch);
+    let revision = |hash: &RevisionHash, rollout_epoch: &i64| OfferedRevision::new(fleet, *hash, *rollout_epoch);
     let offer = match outcome {
         // The fleet's conditions report why a revision is withheld.
         AssignmentOutcome::NoRevision | AssignmentOutcome::NotLoaded | AssignmentOutcome::Withheld { .. } => {
             FleetOfferView::NoRevision
         }
-        AssignmentOutcome::Offered { revision: hash, rollout_epoch: epoch, offer, .. } => FleetOfferView::Offer {
-            revision: revision(hash, epoch),
-            remote_config: offer.remote_config.as_ref().map(|config| config.hash),
-        },
+        AssignmentOutcome::Offered { revision: hash, rollout_epoch: epoch, offer, .. } => {
+            FleetOfferView::Offer { revision: revision(hash, epoch), remote_config: config_hash(offer) }
+        }
         AssignmentOutcome::NotRendered { reason, revision: hash, rollout_epoch: epoch, message, .. } => {
             FleetOfferView::NotRendered { reason: *reason, revision: revision(hash, epoch), message: message.clone() }
         }

@@ -1,10 +1,7 @@
-//! Updates sessions when a fleet, an Agent object, a certificate or a credential changes, and when a deadline
+//! Updates agents when a fleet, an Agent object, a certificate or a credential changes, and when a deadline
 //! expires.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use opamp::{InstanceUid, session::SILENCE_LIMIT};
 use opamp_operator_core::agent_summary::AgentSummary;
@@ -15,18 +12,23 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Bridge, agent_state::AgentState, client::AgentClient};
+use super::{
+    Bridge,
+    agent_state::AgentState,
+    client::AgentClient,
+    deadlines::{AgentDeadline, TimerEvent},
+};
 use crate::{agents::cache::AgentChange, authentication::principal::Principal};
 
-/// Number of sessions that are processed before other tasks can run.
+/// Number of agents that are processed before other tasks can run.
 const BATCH_SIZE: usize = 256;
-/// How often old sessions are dropped.
+/// How often the states of disconnected agents are dropped.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
-/// How long the session of a disconnected agent is kept. An agent that returns within this time does not have to report
+/// How long the state of a disconnected agent is kept. An agent that returns within this time does not have to report
 /// everything again (STS-02).
-const SESSION_RETENTION: Duration = Duration::from_secs(600);
-/// How long to wait for the second poll of an agent whose client has many sessions, when the number of sessions is
-/// close to its limit. Most agents poll every 30 s.
+const AGENT_RETENTION: Duration = Duration::from_secs(600);
+/// How long to wait for the second poll of an agent whose client has many agents, when the registry is
+/// nearly full. Most agents poll every 30 s.
 const SECOND_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[expect(clippy::redundant_closure_for_method_calls, reason = "the path of a method is not generic over its lifetime")]
@@ -44,9 +46,10 @@ impl Bridge {
     /// Follows changes that can end an agent's access. This is a separate loop, so that a revocation does not wait
     /// while all agents are refreshed.
     async fn follow_access(&self) {
-        let (mut changes, mut certificates) =
-            (self.parts.agent_cache.changes(), self.parts.certificates.subscribe_to_agents());
-        let (mut credentials, mut trust) = (self.parts.credentials.changed(), self.parts.trust.subscribe_to_changes());
+        let mut changes = self.parts.agent_cache.changes();
+        let mut certificates = self.parts.certificates.subscribe_to_agents();
+        let mut credentials = self.parts.credentials.changed();
+        let mut trust = self.parts.trust.subscribe_to_changes();
         loop {
             tokio::select! {
                 Ok(()) = credentials.changed() => self.check_credentials().await,
@@ -67,8 +70,8 @@ impl Bridge {
 
     /// Follows changes that can affect offers, and all deadlines.
     async fn follow_offers(&self) {
-        let (mut generation, mut trust) =
-            (self.parts.fleet_cache.generation(), self.parts.trust.subscribe_to_changes());
+        let mut generation = self.parts.fleet_cache.generation();
+        let mut trust = self.parts.trust.subscribe_to_changes();
         let mut server_certificate = self.parts.listener.subscribe();
         let mut sweep = interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -81,7 +84,7 @@ impl Bridge {
                 Ok(()) = trust.changed() => self.reconcile_all().await,
                 // Offers contain the CAs of the server. An agent that does not know a new CA cannot reconnect.
                 Ok(()) = server_certificate.changed() => self.reconcile_all().await,
-                due = self.deadlines.expired() => in_batches(due, |(deadline, uid)| self.handle_deadline(uid, deadline)).await,
+                due = self.deadlines.expired() => in_batches(due, |deadline| self.handle_deadline(deadline)).await,
                 _ = sweep.tick() => {
                     self.sweep().await;
                     // Some credentials may have expired.
@@ -95,27 +98,32 @@ impl Bridge {
     async fn follow_object(&self, change: &AgentChange) {
         self.reconcile(change.uid);
         let is_denied = |object: &Option<Arc<AgentSummary>>| object.as_ref().is_some_and(|object| object.is_denied());
-        if is_denied(&change.before) || !is_denied(&change.after) {
+        let is_newly_denied = is_denied(&change.after) && !is_denied(&change.before);
+        if !is_newly_denied {
             return;
         }
-        in_batches(self.sessions.uids(), |uid| {
-            let holder = self.sessions.inspect(uid, |state| state.principal()?.identity.issued_to());
-            if holder.flatten() == Some(change.uid) {
+        in_batches(self.agents.uids(), |uid| {
+            let Some(principal) = self.principal_of(uid) else { return };
+            if principal.identity.issued_to() == Some(change.uid) {
                 self.reconcile(uid);
             }
         })
         .await;
     }
 
-    async fn reconcile_all(&self) {
-        in_batches(self.sessions.uids(), |uid| self.reconcile(uid)).await;
+    fn principal_of(&self, uid: InstanceUid) -> Option<Arc<Principal>> {
+        self.agents.find(uid)?.lock().principal().cloned()
     }
 
-    /// Updates an agent from the caches. Drops the session if the agent is disconnected here and uses another replica,
-    /// because the session is out of date.
+    async fn reconcile_all(&self) {
+        in_batches(self.agents.uids(), |uid| self.reconcile(uid)).await;
+    }
+
+    /// Updates an agent from the caches. Drops its state if the agent is disconnected here and uses another replica,
+    /// because its session is out of date.
     pub(super) fn reconcile(&self, uid: InstanceUid) {
         self.update(uid, |update| update.reconcile());
-        self.sessions.drop_if(uid, |state| state.may_be_dropped(SESSION_RETENTION, &self.settings.owner, now()));
+        self.agents.drop_if(uid, |state| state.may_be_dropped(AGENT_RETENTION, &self.settings.owner, now()));
     }
 
     /// Closes all connections whose credentials are no longer valid. Agents that poll are refused at their next
@@ -128,44 +136,37 @@ impl Bridge {
             }
         };
         let check_agent = |uid| {
-            if self.sessions.inspect(uid, |state| state.principal().cloned()).flatten().is_some_and(is_invalid) {
+            if self.principal_of(uid).is_some_and(is_invalid) {
                 self.update(uid, |update| update.enforce_access());
             }
         };
         in_batches(self.connections.all(), check_connection).await;
-        in_batches(self.sessions.uids(), check_agent).await;
+        in_batches(self.agents.uids(), check_agent).await;
     }
 
     /// Handles an expired deadline, unless a heartbeat has postponed it or an earlier deadline has replaced it.
-    fn handle_deadline(&self, uid: InstanceUid, deadline: Instant) {
-        let next = self.sessions.inspect(uid, |state| {
-            state.timer.take_if(|set| *set == deadline)?;
-            let next = state.deadline()?;
-            state.timer = Some(next).filter(|next| now().instant < *next);
-            Some(state.timer)
-        });
-        match next.flatten() {
-            Some(Some(postponed)) => self.deadlines.add(postponed, uid),
-            Some(None) => self.update(uid, |update| update.expire()),
-            None => {}
+    fn handle_deadline(&self, AgentDeadline { at, uid }: AgentDeadline) {
+        let Some(event) = self.agents.inspect(uid, |state| state.expire_timer(at, now().instant)) else { return };
+        match event {
+            TimerEvent::Obsolete => {}
+            TimerEvent::Postponed(later) => self.deadlines.add(later, uid),
+            TimerEvent::Due => self.update(uid, |update| update.expire()),
         }
     }
 
-    /// Drops the sessions of agents that disconnected long ago. Does so sooner when the number of sessions is close to
-    /// its limit.
+    /// Drops the states of agents that disconnected long ago. Does so sooner when the registry is nearly full.
     pub(super) async fn sweep(&self) {
-        let (kept_for, returns_in) = if self.sessions.is_nearly_full() {
-            (Duration::ZERO, SECOND_POLL_TIMEOUT)
-        } else {
-            (SESSION_RETENTION, SILENCE_LIMIT)
-        };
-        in_batches(self.sessions.uids(), |uid| {
-            if self.sessions.inspect(uid, AgentState::retry_offers) == Some(true) {
+        let is_nearly_full = self.agents.is_nearly_full();
+        let kept_for = if is_nearly_full { Duration::ZERO } else { AGENT_RETENTION };
+        let second_poll_timeout = if is_nearly_full { SECOND_POLL_TIMEOUT } else { SILENCE_LIMIT };
+        in_batches(self.agents.uids(), |uid| {
+            if self.agents.inspect(uid, AgentState::retry_offers) == Some(true) {
                 self.reconcile(uid);
             }
             let now = now();
-            self.sessions.drop_if(uid, |state| {
-                state.may_be_dropped(kept_for, &self.settings.owner, now) || state.has_not_returned(returns_in, now)
+            self.agents.drop_if(uid, |state| {
+                state.may_be_dropped(kept_for, &self.settings.owner, now)
+                    || state.has_missed_second_poll(second_poll_timeout, now)
             });
         })
         .await;

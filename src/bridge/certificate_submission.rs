@@ -6,7 +6,11 @@ use futures::StreamExt as _;
 use opamp::{InstanceUid, inbound::Inbound};
 use opamp_server::now;
 
-use super::{Bridge, submission_queue::CertificateSubmission, update::certificate_requests::ParsedRequest};
+use super::{
+    Bridge,
+    submission_queue::CertificateSubmission,
+    update::certificate_requests::{ParsedRequest, VerifiedRequest},
+};
 use crate::certificates::{
     csr::CertificateRequest,
     csr_submission::{CertificateRequestSubmission, SubmitRequestError},
@@ -17,13 +21,24 @@ const MAX_SUBMISSIONS: usize = 16;
 
 const QUEUE_FULL: &str = "too many certificate requests are waiting; try again later";
 
+/// The subject of a warning about writes that the API server refuses.
+#[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub struct RefusedWrites {
+    namespace: String,
+    reason: String,
+}
+
 impl Bridge {
     /// Parses the certificate request in a message and verifies its signature. The session answers protocol violations.
     pub(super) fn parse_request(&self, inbound: &Inbound) -> Option<ParsedRequest> {
+        let Ok(Some(pem)) = inbound.certificate_request() else { return None };
         let is_known = |other: &InstanceUid| !self.parts.agent_cache.get(other).is_empty();
-        let request = CertificateRequest::check(inbound.certificate_request().ok()??, inbound.uid, is_known);
-        let permit = Arc::clone(&self.stored_request_slots).try_acquire_owned().ok();
-        Some(request.map(|request| (request, permit)).map_err(|error| error.to_string()))
+        let request = match CertificateRequest::check(pem, inbound.uid, is_known) {
+            Ok(request) => request,
+            Err(error) => return Some(Err(error.to_string())),
+        };
+        let permit = Arc::clone(&self.stored_request_permits).try_acquire_owned().ok();
+        Some(Ok(VerifiedRequest { request, permit }))
     }
 
     pub(super) fn queue_request(&self, submission: CertificateSubmission) {
@@ -40,7 +55,8 @@ impl Bridge {
     }
 
     async fn submit_request(&self, submission: CertificateSubmission) {
-        let (uid, key) = (submission.holder.agent, submission.request.key().id());
+        let uid = submission.holder.agent;
+        let key = submission.request.key().id();
         match self.parts.requests.submit(&submission, now().wall).await {
             Ok(CertificateRequestSubmission::Pending) => {
                 self.update(uid, |update| update.request_submitted(submission.holder.namespace, key));
@@ -68,7 +84,7 @@ impl Bridge {
     /// Logs a warning once per hour for each namespace and reason. All agents in the namespace have the same problem,
     /// and may repeat their requests.
     fn warn_of_refused_writes(&self, namespace: &str, reason: &str) {
-        let subject = (namespace.to_owned(), reason.to_owned());
+        let subject = RefusedWrites { namespace: namespace.to_owned(), reason: reason.to_owned() };
         if self.write_warning_limiter.record(subject, &(), now().instant).is_some() {
             tracing::warn!(
                 namespace,
@@ -81,7 +97,7 @@ impl Bridge {
     /// Queues a failed request again if the agent is still connected. An agent that returns later sends a new request.
     fn try_again(&self, submission: CertificateSubmission, error: &SubmitRequestError) {
         let uid = submission.holder.agent;
-        let is_connected = self.sessions.inspect(uid, |state| state.session.channel().is_some());
+        let is_connected = self.agents.inspect(uid, |state| state.session.channel().is_some());
         // Log only the first failure of each request, because thousands may fail repeatedly at the same time.
         if submission.failures == 0 {
             tracing::warn!(%uid, %error, "could not store the certificate request of an agent; retrying");

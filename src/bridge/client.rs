@@ -33,11 +33,10 @@ impl AgentClient {
 
     /// Returns the audit line of a decision about this client. `reason` is one fixed word.
     pub fn decision(&self, uid: InstanceUid, outcome: AccessOutcome, reason: &'static str) -> AccessDecision {
-        let (method, identity) = (self.principal.identity.method(), Some(self.principal.identity.clone()));
         AccessDecision {
             outcome,
-            method,
-            identity,
+            method: self.principal.identity.method(),
+            identity: Some(self.principal.identity.clone()),
             fleet: None,
             uid: Some(uid),
             remote: self.connection.remote,

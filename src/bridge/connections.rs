@@ -1,4 +1,13 @@
-//! The agents on each WebSocket, and the messages that other tasks queue for it.
+//! The index from each WebSocket to its agents, and the messages that other tasks queue for it.
+//!
+//! The sessions own the fact which WebSocket an agent uses. The index only finds the sessions that a pong, a push or a
+//! close affects. It keeps one invariant: **if a session uses a WebSocket, the index lists its agent there.** It may list
+//! more agents, such as one whose first message is being checked.
+//!
+//! A decision that changes the WebSockets of a session returns an [`IndexChange`], and the bridge applies it before it
+//! unlocks the agent. Apart from that, only the task of a WebSocket changes its list: it adds an agent before its
+//! message, and removes one whose session does not use the WebSocket. Only a message on the WebSocket could change the
+//! latter, and the task handles one message at a time.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -12,6 +21,8 @@ use opamp::{
 use opamp_server::{CloseReason, Connection, ConnectionTransport};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
+
+use super::registry::shrink_if_sparse;
 
 /// Maximum number of agents on one connection. A gateway serves many, but a malicious client must not claim any number
 /// of agents (AMB-15).
@@ -58,16 +69,38 @@ pub enum AgentRegistration {
     TooMany,
 }
 
+/// How the index follows a decision about an agent.
+pub enum IndexChange {
+    /// The session uses this WebSocket.
+    Attach(Arc<Connection>),
+    /// The session does not use this WebSocket any more.
+    Detach { socket: ConnectionId, how: Detachment },
+}
+
 /// What happens to a WebSocket when an agent leaves it.
 pub enum Detachment {
     KeepOpen,
     /// It stays open. If it has no other agent, an empty message still comes from this one (AMB-17).
     Silent,
-    /// It closes if it carries no other agent. Otherwise the agent only gets the message (AMB-15).
-    Close(CloseReason, Option<Outbound>),
+    /// It closes if it carries no other agent. Otherwise the agent only gets the notice (AMB-15).
+    Close {
+        reason: CloseReason,
+        notice: Option<Outbound>,
+    },
 }
 
 impl Connections {
+    /// Follows a decision about an agent. The caller must hold the agent's lock.
+    pub fn apply(&self, uid: InstanceUid, change: IndexChange) {
+        match change {
+            // The agent was added before its message, so it has a place. Another decision may have removed it since.
+            IndexChange::Attach(connection) => {
+                self.add_agent(&connection, uid);
+            }
+            IndexChange::Detach { socket, how } => self.detach(socket, uid, how),
+        }
+    }
+
     /// Records that an agent uses a connection. Each HTTP request is a new connection and needs no record.
     pub fn add_agent(&self, connection: &Arc<Connection>, uid: InstanceUid) -> AgentRegistration {
         if connection.transport == ConnectionTransport::Http {
@@ -154,11 +187,12 @@ impl Connections {
         self.update(connection, |state| {
             let Ok(position) = state.agents.binary_search(&uid) else { return };
             state.agents.remove(position);
+            let was_last = state.agents.is_empty();
             match how {
-                Detachment::Silent if state.agents.is_empty() => state.agents.push(uid),
-                Detachment::Close(reason, _) if state.agents.is_empty() => state.connection.close(reason),
-                Detachment::Close(_, Some(message)) => state.deliver(message),
-                Detachment::KeepOpen | Detachment::Silent | Detachment::Close(_, None) => {}
+                Detachment::Silent if was_last => state.agents.push(uid),
+                Detachment::Close { reason, .. } if was_last => state.connection.close(reason),
+                Detachment::Close { notice: Some(notice), .. } => state.deliver(notice),
+                Detachment::KeepOpen | Detachment::Silent | Detachment::Close { notice: None, .. } => {}
             }
         });
     }
@@ -167,10 +201,7 @@ impl Connections {
     pub fn remove_connection(&self, connection: ConnectionId) -> Vec<InstanceUid> {
         let mut open = self.open.lock();
         let ended = open.remove(&connection).map(|state| state.agents.into_vec()).unwrap_or_default();
-        if open.capacity() > 4 * (open.len() + 64) {
-            let half = open.len() * 2;
-            open.shrink_to(half);
-        }
+        shrink_if_sparse(&mut open);
         ended
     }
 }

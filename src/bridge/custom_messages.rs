@@ -21,8 +21,12 @@ impl Bridge {
         uid: InstanceUid,
         message: CustomMessage,
     ) -> Result<(), CustomMessageError> {
-        let mut result = None;
-        self.update(uid, |update| result = update.session_in(namespace).map(|it| it.send_custom_message(message)));
-        result.unwrap_or(Err(CustomMessageError::AgentOffline))
+        let mut result = Err(CustomMessageError::AgentOffline);
+        self.update(uid, |update| {
+            if let Some(session) = update.session_in(namespace) {
+                result = session.send_custom_message(message);
+            }
+        });
+        result
     }
 }

@@ -38,25 +38,36 @@ pub enum DisconnectReason {
 }
 
 impl DisconnectReason {
-    /// Returns the reason as one fixed word for the audit line, and as a text for the agent.
-    pub fn texts(self) -> (&'static str, &'static str) {
+    /// Returns the reason for the audit line, as one fixed word.
+    pub fn audit_reason(self) -> &'static str {
         match self {
-            Self::AccessDenied(AccessDenial::Denied) => ("Denied", "this agent has been denied"),
-            Self::AccessDenied(AccessDenial::Revoked) => ("Revoked", "this agent has been revoked"),
-            Self::CertificateDenied => ("CertificateDenied", "the holder of this certificate has been denied"),
-            Self::CredentialInvalid => ("CredentialInvalid", "the credential is no longer valid"),
-            Self::NotAdmitted => ("NotAdmitted", "no fleet admits this identity"),
-            Self::NotAGateway => {
-                ("NotAGateway", "this identity is no longer a gateway and cannot connect on behalf of other agents")
-            }
-            Self::Superseded => ("Superseded", "the agent uses newer credentials on another connection"),
+            Self::AccessDenied(AccessDenial::Denied) => "Denied",
+            Self::AccessDenied(AccessDenial::Revoked) => "Revoked",
+            Self::CertificateDenied => "CertificateDenied",
+            Self::CredentialInvalid => "CredentialInvalid",
+            Self::NotAdmitted => "NotAdmitted",
+            Self::NotAGateway => "NotAGateway",
+            Self::Superseded => "Superseded",
+        }
+    }
+
+    /// Returns what the server tells the agent.
+    pub fn message(self) -> &'static str {
+        match self {
+            Self::AccessDenied(AccessDenial::Denied) => "this agent has been denied",
+            Self::AccessDenied(AccessDenial::Revoked) => "this agent has been revoked",
+            Self::CertificateDenied => "the holder of this certificate has been denied",
+            Self::CredentialInvalid => "the credential is no longer valid",
+            Self::NotAdmitted => "no fleet admits this identity",
+            Self::NotAGateway => "this identity is no longer a gateway and cannot connect on behalf of other agents",
+            Self::Superseded => "the agent uses newer credentials on another connection",
         }
     }
 
     /// Returns how the agent leaves its WebSocket.
     pub fn detachment(self, uid: InstanceUid) -> Detachment {
         let reason = if self == Self::Superseded { CloseReason::Superseded } else { CloseReason::Revoked };
-        Detachment::Close(reason, Some(unavailable(uid, self.texts().1, RETRY_AFTER_DENIAL)))
+        Detachment::Close { reason, notice: Some(unavailable(uid, self.message(), RETRY_AFTER_DENIAL)) }
     }
 }
 

@@ -1,5 +1,11 @@
-//! Remembers which new instance UIDs were assigned to which clients. A client that still uses its previous instance UID
-//! gets the same new one again. This ends with the first use of the new one (AMB-13).
+//! Remembers which new instance UIDs this replica has assigned to which clients.
+//!
+//! A session tells its agent from other senders that have passed the access check. This table serves the two cases in
+//! which no session can know the answer:
+//!
+//! * A client that fails the check, because the instance UID belongs to another identity, never reaches the session. It
+//!   gets the same new instance UID again, until it uses that (AMB-13).
+//! * At the first use of a new instance UID, the new agent needs to know its previous one (CSR-11).
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -44,11 +50,21 @@ struct AssignedUid {
 
 /// A client that uses the instance UID of another agent. Its HTTP requests have only identity and address in common.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
-pub struct DuplicateUidSender(InstanceUid, Channel, Identity, IpAddr);
+pub struct DuplicateUidSender {
+    uid: InstanceUid,
+    channel: Channel,
+    identity: Identity,
+    address: IpAddr,
+}
 
 impl DuplicateUidSender {
     pub fn of(uid: InstanceUid, client: &AgentClient) -> Self {
-        Self(uid, client.channel(), client.principal.identity.clone(), client.connection.remote.ip())
+        Self {
+            uid,
+            channel: client.channel(),
+            identity: client.principal.identity.clone(),
+            address: client.connection.remote.ip(),
+        }
     }
 }
 
@@ -59,14 +75,24 @@ impl RenamedUids {
 
     /// Records a new instance UID.
     pub fn record(&mut self, to: InstanceUid, renaming: Renaming, sender: Option<DuplicateUidSender>, now: Instant) {
-        while let Some((&oldest, first)) = self.assigned.first_key_value()
-            && (self.assigned.len() >= self.limit || first.at + RETENTION <= now)
-        {
+        self.make_room(now);
+        if let Some(sender) = &sender {
+            self.pending.insert(sender.clone(), to);
+        }
+        self.assigned.insert(to, AssignedUid { renaming, at: now, sender });
+    }
+
+    /// Removes the expired entries, and the oldest one if the table is full.
+    fn make_room(&mut self, now: Instant) {
+        while let Some((&oldest, entry)) = self.assigned.first_key_value() {
+            let is_full = self.assigned.len() >= self.limit;
+            let is_expired = entry.at + RETENTION <= now;
+            if !is_full && !is_expired {
+                return;
+            }
             self.confirm_use(oldest);
             self.assigned.remove(&oldest);
         }
-        self.pending.extend(sender.clone().map(|sender| (sender, to)));
-        self.assigned.insert(to, AssignedUid { renaming, at: now, sender });
     }
 
     /// Returns the instance UID that the client has received but does not use yet.
@@ -77,16 +103,17 @@ impl RenamedUids {
     /// Assigns a new instance UID to a client.
     pub fn assign(&mut self, sender: DuplicateUidSender, now: Instant) -> InstanceUid {
         let new_uid = InstanceUid::generate();
-        let renaming = Renaming { previous: sender.0, reason: ReidentificationReason::Duplicate };
+        let renaming = Renaming { previous: sender.uid, reason: ReidentificationReason::Duplicate };
         self.record(new_uid, renaming, Some(sender), now);
         new_uid
     }
 
     /// Stops repeating an assigned instance UID.
     pub fn confirm_use(&mut self, new_uid: InstanceUid) {
-        let sender = self.assigned.get_mut(&new_uid).and_then(|assigned| assigned.sender.take());
+        let Some(assigned) = self.assigned.get_mut(&new_uid) else { return };
+        let Some(sender) = assigned.sender.take() else { return };
         // The client may have received another instance UID since.
-        if let Some(sender) = sender.filter(|sender| self.pending.get(sender) == Some(&new_uid)) {
+        if self.pending.get(&sender) == Some(&new_uid) {
             self.pending.remove(&sender);
         }
     }
@@ -107,13 +134,12 @@ mod tests {
         InstanceUid::from_wire(&[100; 16]).expect("16 bytes")
     }
 
+    fn sender(channel: Channel, host: u8) -> DuplicateUidSender {
+        DuplicateUidSender { uid: uid(), channel, identity: Identity::Anonymous, address: [10, 0, 0, host].into() }
+    }
+
     fn socket(number: u64) -> DuplicateUidSender {
-        DuplicateUidSender(
-            uid(),
-            Channel::WebSocket(ConnectionId::new(number)),
-            Identity::Anonymous,
-            [10, 0, 0, 1].into(),
-        )
+        sender(Channel::WebSocket(ConnectionId::new(number)), 1)
     }
 
     #[test]
@@ -140,7 +166,7 @@ mod tests {
     fn duplicate_sender_gets_the_same_new_uid_until_it_uses_it() {
         // AMB-13
         let (start, mut renamed) = (Instant::now(), RenamedUids::new(10));
-        let poll = |host| DuplicateUidSender(uid(), Channel::Http, Identity::Anonymous, [10, 0, 0, host].into());
+        let poll = |host| sender(Channel::Http, host);
         let senders = [socket(1), socket(2), poll(1), poll(2)];
         let assigned = senders.clone().map(|sender| renamed.assign(sender, start));
         assert_eq!(senders.map(|sender| renamed.pending_uid(&sender)), assigned.map(Some));

@@ -1,6 +1,6 @@
-//! Tracks whether the text of an agent's effective configuration is stored, and when the agent must report it again.
+//! Tracks whether an agent's effective configuration is stored, and when the agent must report it again.
 //!
-//! The text itself is never kept here. The bridge submits it to the store when the agent reports it, and asks the agent
+//! Its content is never kept here. The bridge submits it to the store when the agent reports it, and asks the agent
 //! for it again if it was not stored.
 
 use std::{
@@ -17,59 +17,70 @@ use opamp_operator_api::{ObjectKey, agent::NotStored, agent_fleet::EffectiveConf
 use opamp_operator_core::fleets::FleetEntry;
 
 use crate::{
-    agents::status::view::{EffectiveConfigTextView as TextView, EffectiveConfigView},
+    agents::status::view::{EffectiveConfigTextView as StorageView, EffectiveConfigView},
     effective_configs::{EffectiveConfigStorageResult, SubmitResult},
 };
 
-/// How long to wait before the agent is asked again if it has not reported the text. It may not be able to.
+/// How long to wait before the agent is asked again if it has not reported it. It may not be able to.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(900);
-/// Maximum number of texts of one agent that are redacted in a row, and the time until the next one. A well-behaved
-/// agent reports one text when it connects and one after each change. A malicious agent must not keep a CPU busy.
-const TEXT_RATE: Rate = Rate { burst: 5, interval: Duration::from_secs(10) };
+/// Maximum number of effective configurations of one agent that are redacted in a row, and the time until the next
+/// one. A well-behaved agent reports one when it connects and one after each change. A malicious agent must not keep a
+/// CPU busy.
+const SUBMISSION_RATE: Rate = Rate { burst: 5, interval: Duration::from_secs(10) };
 
-/// The state of the text of one agent.
+/// Whether the effective configuration of one agent is stored.
 #[derive(Debug, Default)]
 pub struct EffectiveConfigState {
-    submitted: Option<Box<SubmittedText>>,
+    submitted: Option<Box<Submission>>,
     requested_at: Option<Instant>,
-    accepted_texts: TokenBucket,
+    submissions: TokenBucket,
     /// A result that the store has reported before [`Self::record_submission`] was called.
     early_result: Option<EffectiveConfigStorageResult>,
 }
 
-/// A text that was submitted to the store.
+/// An effective configuration that was submitted to the store.
 #[derive(Debug)]
-struct SubmittedText {
+struct Submission {
     fleet_uid: String,
     namespace: String,
     /// The hash of the configuration that the agent reported.
     reported: [u8; 32],
-    /// The name of the Secret that contains the text or will contain it.
+    /// The name of the Secret that contains the effective configuration, or will contain it.
     secret: Option<Arc<str>>,
-    /// What happened to the text. `Unknown` while it waits to be written.
-    result: TextView,
+    /// What happened to it. `Unknown` while it waits to be written.
+    result: StorageView,
+}
+
+impl Submission {
+    /// Returns whether the store may accept the same effective configuration now, although it did not before.
+    fn is_worth_repeating(&self) -> bool {
+        match self.result {
+            StorageView::NotStored(NotStored::TooMany | NotStored::Refused) => true,
+            StorageView::NotStored(NotStored::TooLarge | NotStored::NotYaml)
+            | StorageView::Unknown
+            | StorageView::Stored { .. } => false,
+        }
+    }
 }
 
 impl EffectiveConfigState {
-    /// Returns whether to submit a text that the agent has just reported. If so, the text counts towards the agent's
-    /// limit.
+    /// Returns whether to submit an effective configuration that the agent has just reported. If so, it counts towards
+    /// the agent's limit.
     pub fn accept(&mut self, fleet: &FleetEntry, reported: &EffectiveConfigSummary, now: Instant) -> bool {
-        if let Some(submitted) = self.of(fleet, reported) {
-            match submitted.result {
-                TextView::Unknown
-                | TextView::Stored { .. }
-                | TextView::NotStored(NotStored::TooLarge | NotStored::NotYaml) => return false,
-                TextView::NotStored(NotStored::TooMany | NotStored::Refused) => {}
-            }
+        if self.submission_of(fleet, reported).is_some_and(|submitted| !submitted.is_worth_repeating()) {
+            return false;
         }
-        (self.submitted, self.early_result) = (None, None);
-        let is_accepted = self.accepted_texts.try_take(TEXT_RATE, now).is_ok();
-        // Do not ask for the text again while the bridge submits it.
-        self.requested_at = is_accepted.then_some(now).or(self.requested_at);
-        is_accepted
+        self.submitted = None;
+        self.early_result = None;
+        if self.submissions.try_take(SUBMISSION_RATE, now).is_err() {
+            return false;
+        }
+        // Do not ask for it again while the bridge submits it.
+        self.requested_at = Some(now);
+        true
     }
 
-    /// Records the result of submitting a text. If the queue was full, the agent is asked for the text again later.
+    /// Records the result of a submission. If the queue was full, the agent is asked again later.
     pub fn record_submission(
         &mut self,
         fleet: &FleetEntry,
@@ -79,15 +90,15 @@ impl EffectiveConfigState {
     ) {
         self.requested_at = None;
         let (secret, result) = match result {
-            SubmitResult::AlreadyStored(secret) => (Some(Arc::clone(&secret)), TextView::Stored { secret }),
-            SubmitResult::Queued(secret) => (Some(secret), TextView::Unknown),
-            SubmitResult::Rejected(reason) => (None, TextView::NotStored(reason)),
+            SubmitResult::AlreadyStored(secret) => (Some(Arc::clone(&secret)), StorageView::Stored { secret }),
+            SubmitResult::Queued(secret) => (Some(secret), StorageView::Unknown),
+            SubmitResult::Rejected(reason) => (None, StorageView::NotStored(reason)),
             SubmitResult::QueueFull => {
                 self.requested_at = Some(now);
                 return;
             }
         };
-        self.submitted = Some(Box::new(SubmittedText {
+        self.submitted = Some(Box::new(Submission {
             fleet_uid: fleet.uid.clone(),
             namespace: fleet.namespace.clone(),
             reported: reported.hash,
@@ -99,44 +110,48 @@ impl EffectiveConfigState {
         }
     }
 
-    /// Handles the result for a text that was waiting. Returns whether it is the last submitted text.
+    /// Handles the result for a submission that was waiting. Returns whether it is the last submission.
     pub fn record_result(&mut self, result: &EffectiveConfigStorageResult) -> bool {
-        let latest = self.submitted.as_mut().filter(|submitted| submitted.secret.as_ref() == Some(&result.secret));
-        let Some(submitted) = latest else {
-            self.early_result = Some(result.clone());
-            return false;
-        };
-        let secret = Arc::clone(&result.secret);
-        submitted.result = result.not_stored.map_or(TextView::Stored { secret }, TextView::NotStored);
-        true
+        if let Some(submitted) = &mut self.submitted
+            && submitted.secret.as_ref() == Some(&result.secret)
+        {
+            submitted.result = match result.not_stored {
+                Some(reason) => StorageView::NotStored(reason),
+                None => StorageView::Stored { secret: Arc::clone(&result.secret) },
+            };
+            return true;
+        }
+        self.early_result = Some(result.clone());
+        false
     }
 
-    /// Forgets the submitted text, so that the agent is asked for it as soon as possible.
+    /// Forgets the submission, so that the agent is asked again as soon as possible.
     pub fn forget(&mut self) {
         self.submitted = None;
         self.requested_at = None;
     }
 
-    /// Handles deleted Secrets. Returns whether one of them contained the text.
+    /// Handles deleted Secrets. Returns whether one of them contained the effective configuration.
     pub fn handle_deleted_secrets(&mut self, secrets: &BTreeSet<ObjectKey>) -> bool {
-        let is_lost = self.submitted.as_ref().is_some_and(|submitted| {
-            matches!(&submitted.result, TextView::Stored { secret }
-                if secrets.contains(&ObjectKey::new(&submitted.namespace, &**secret)))
-        });
-        if is_lost {
-            self.submitted = None;
+        let Some(submitted) = &self.submitted else { return false };
+        let StorageView::Stored { secret } = &submitted.result else { return false };
+        if !secrets.contains(&ObjectKey::new(&submitted.namespace, &**secret)) {
+            return false;
         }
-        is_lost
+        self.submitted = None;
+        true
     }
 
-    /// Returns whether to ask the agent for its text: it is missing, and the agent was not asked for it recently. If so,
-    /// records the time of the request.
-    pub fn request_text(&mut self, fleet: &FleetEntry, reported: &EffectiveConfigSummary, now: Instant) -> bool {
-        let is_due = self.next_request_at().is_none_or(|at| at <= now) && self.of(fleet, reported).is_none();
-        if is_due {
-            self.requested_at = Some(now);
+    /// Returns whether to ask the agent for its effective configuration. If so, records the time of the request.
+    pub fn request_if_missing(&mut self, fleet: &FleetEntry, reported: &EffectiveConfigSummary, now: Instant) -> bool {
+        if self.submission_of(fleet, reported).is_some() {
+            return false;
         }
-        is_due
+        if self.next_request_at().is_some_and(|allowed_at| now < allowed_at) {
+            return false;
+        }
+        self.requested_at = Some(now);
+        true
     }
 
     /// Returns when the agent may be asked again.
@@ -144,7 +159,7 @@ impl EffectiveConfigState {
         self.requested_at.map(|asked| asked + REQUEST_INTERVAL)
     }
 
-    /// Returns the name of the Secret that contains the text or will contain it.
+    /// Returns the name of the Secret that contains the effective configuration, or will contain it.
     #[cfg(test)]
     pub fn secret(&self) -> Option<Arc<str>> {
         self.submitted.as_ref()?.secret.clone()
@@ -156,28 +171,30 @@ impl EffectiveConfigState {
         fleet: Option<&FleetEntry>,
         reported: Option<&EffectiveConfigSummary>,
     ) -> EffectiveConfigView {
-        match fleet.map(|fleet| fleet.effective_config) {
-            Some(EffectiveConfigDetail::None) => EffectiveConfigView::None,
-            Some(EffectiveConfigDetail::Hash) | None => EffectiveConfigView::Hash,
-            Some(EffectiveConfigDetail::Stored) => {
-                let submitted = fleet.zip(reported).and_then(|(fleet, reported)| kept?.of(fleet, reported));
-                let text = submitted.map(|submitted| submitted.result.clone());
-                EffectiveConfigView::Stored(text.unwrap_or(TextView::Unknown))
+        let Some(fleet) = fleet else { return EffectiveConfigView::Hash };
+        match fleet.effective_config {
+            EffectiveConfigDetail::None => EffectiveConfigView::None,
+            EffectiveConfigDetail::Hash => EffectiveConfigView::Hash,
+            EffectiveConfigDetail::Stored => {
+                let submitted = kept.and_then(|kept| kept.submission_of(fleet, reported?));
+                EffectiveConfigView::Stored(
+                    submitted.map_or(StorageView::Unknown, |submitted| submitted.result.clone()),
+                )
             }
         }
     }
 
-    /// Returns the submitted text, if it belongs to this configuration and this fleet.
-    fn of(&self, fleet: &FleetEntry, reported: &EffectiveConfigSummary) -> Option<&SubmittedText> {
+    /// Returns the submission, if it belongs to this configuration and this fleet.
+    fn submission_of(&self, fleet: &FleetEntry, reported: &EffectiveConfigSummary) -> Option<&Submission> {
         self.submitted
             .as_deref()
             .filter(|submitted| submitted.fleet_uid == fleet.uid && submitted.reported == reported.hash)
     }
 }
 
-/// Returns whether the fleet stores the texts of its agents. This replica must first know the fleet's secrets, because
-/// it has to redact them.
-pub fn stores_texts(fleet: &FleetEntry) -> bool {
+/// Returns whether the fleet stores the effective configurations of its agents. This replica must first know the
+/// fleet's secrets, because it has to redact them.
+pub fn stores_effective_configs(fleet: &FleetEntry) -> bool {
     fleet.effective_config == EffectiveConfigDetail::Stored && fleet.secrets_are_loaded()
 }
 
@@ -221,8 +238,8 @@ mod tests {
 
     #[test]
     fn stored_text_is_shown_only_for_the_same_configuration_and_fleet() {
-        let unknown = EffectiveConfigView::Stored(TextView::Unknown);
-        let shown = EffectiveConfigView::Stored(TextView::Stored { secret: "opamp-effective-1".into() });
+        let unknown = EffectiveConfigView::Stored(StorageView::Unknown);
+        let shown = EffectiveConfigView::Stored(StorageView::Stored { secret: "opamp-effective-1".into() });
         let mut state = EffectiveConfigState::default();
         let (fleet_here, config) = (storing_fleet(), reported(1));
         assert_eq!(EffectiveConfigState::view(Some(&state), Some(&fleet_here), Some(&config)), unknown);
@@ -246,7 +263,7 @@ mod tests {
             assert_eq!(EffectiveConfigState::view(Some(&state), fleet, reported.as_ref()), expected, "{case}");
         }
         assert!(state.record_result(&result(SECRET, Some(NotStored::Refused))));
-        let not = EffectiveConfigView::Stored(TextView::NotStored(NotStored::Refused));
+        let not = EffectiveConfigView::Stored(StorageView::NotStored(NotStored::Refused));
         assert_eq!(EffectiveConfigState::view(Some(&state), Some(&fleet_here), Some(&reported(1))), not);
         assert!(state.record_result(&result(SECRET, None)), "a refusal may end");
     }
@@ -257,7 +274,7 @@ mod tests {
         assert!(state.accept(&fleet, &reported(1), Instant::now()));
         state.record_result(&result(SECRET, None));
         state.record_submission(&fleet, &reported(1), waits(), Instant::now());
-        let stored = EffectiveConfigView::Stored(TextView::Stored { secret: SECRET.into() });
+        let stored = EffectiveConfigView::Stored(StorageView::Stored { secret: SECRET.into() });
         assert_eq!(EffectiveConfigState::view(Some(&state), Some(&fleet), Some(&reported(1))), stored);
     }
 
@@ -296,7 +313,7 @@ mod tests {
         }
         assert_eq!(taken, [0, 1, 2, 3, 4, 10, 20, 30]);
         let later = start + Duration::from_secs(40);
-        assert!(state.request_text(&storing_fleet(), &reported(39), later), "the last of them is asked for");
+        assert!(state.request_if_missing(&storing_fleet(), &reported(39), later), "the last of them is asked for");
     }
 
     #[test]
@@ -305,21 +322,21 @@ mod tests {
         let stored = storing_fleet();
         let unread = fleet("Stored", "uid", Offering::NotLoaded);
         let hash = fleet("Hash", "uid", Offering::NoRevision);
-        assert_eq!([&stored, &unread, &hash].map(stores_texts), [true, false, false]);
+        assert_eq!([&stored, &unread, &hash].map(stores_effective_configs), [true, false, false]);
         let mut state = EffectiveConfigState::default();
         let requests = [0, 899, 900]
-            .map(|seconds| state.request_text(&stored, &reported(1), start + Duration::from_secs(seconds)));
+            .map(|seconds| state.request_if_missing(&stored, &reported(1), start + Duration::from_secs(seconds)));
         assert_eq!(requests, [true, false, true]);
         let mut state = EffectiveConfigState::default();
         state.record_submission(&stored, &reported(1), SubmitResult::Rejected(NotStored::TooMany), start);
-        assert!(!state.request_text(&stored, &reported(1), start), "it has reported it");
+        assert!(!state.request_if_missing(&stored, &reported(1), start), "it has reported it");
         state.forget();
-        assert!(state.request_text(&stored, &reported(1), start), "the store has space again");
+        assert!(state.request_if_missing(&stored, &reported(1), start), "the store has space again");
         let mut state = EffectiveConfigState::default();
         state.record_submission(&stored, &reported(1), SubmitResult::QueueFull, start);
         for (seconds, expected) in [(899, false), (900, true)] {
             let now = start + Duration::from_secs(seconds);
-            assert_eq!(state.request_text(&stored, &reported(1), now), expected, "queue full, {seconds} s");
+            assert_eq!(state.request_if_missing(&stored, &reported(1), now), expected, "queue full, {seconds} s");
         }
     }
 
@@ -332,6 +349,6 @@ mod tests {
         assert!(!state.handle_deleted_secrets(&secret("telemetry", "opamp-effective-2")));
         assert!(!state.handle_deleted_secrets(&secret("elsewhere", "opamp-effective-1")));
         assert!(state.handle_deleted_secrets(&secret("telemetry", "opamp-effective-1")));
-        assert!(state.request_text(&storing_fleet(), &reported(1), Instant::now()));
+        assert!(state.request_if_missing(&storing_fleet(), &reported(1), Instant::now()));
     }
 }

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use http::Uri;
 use opamp::{memory::MemoryBudget, time::Now};
+use opamp_operator_api::identity::Identity;
 use opamp_operator_core::{
     agent_summary::{AgentSummary, Interner},
     fleets::{FleetEntry, FleetSnapshot, offers::SharedOffers},
@@ -11,11 +12,12 @@ use opamp_operator_core::{
 use opamp_server::ServerCertificate;
 use parking_lot::Mutex;
 
+use super::registry::ClientSize;
 use crate::{
     authentication::principal::Principal,
     certificates::{
         certificate_cache::certificate_to_offer,
-        certificate_secret::{AgentCertificate, IssuedCertificateBundle, Signer},
+        certificate_secret::{AgentCertificate, IssuedCertificateBundle, Signer, StoredCertificate},
         pem::read_certificates,
         serial::Serial,
         trust_store::TrustSnapshot,
@@ -33,12 +35,12 @@ pub struct BridgeSettings {
     /// Maximum number of agents per namespace that wait for approval. Further agents get no object and must
     /// retry later.
     pub max_pending: usize,
-    /// Maximum number of sessions, including those of recently disconnected agents. Further agents must retry
+    /// Maximum number of agents, including recently disconnected ones. Further agents must retry
     /// later.
     pub max_sessions: usize,
     /// How long an agent that polls over HTTP can be silent before it is treated as disconnected.
     pub http_silence: Duration,
-    /// The budget from which clients pay for the sessions and offers of their agents.
+    /// The budget from which clients pay for the states and offers of their agents.
     pub memory: MemoryBudget,
 }
 
@@ -60,16 +62,34 @@ pub struct AgentInputs<'a> {
     pub are_certificates_synced: bool,
     /// Those principals of the agent's client and of the message's sender whose credentials are no longer valid.
     pub invalid_principals: Vec<Arc<Principal>>,
-    /// Whether the agent's client has so many sessions that the objects of other clients come first.
-    pub has_many_sessions: bool,
+    /// The size of the agent's first client.
+    pub client_size: ClientSize,
     pub now: Now,
 }
 
 impl AgentInputs<'_> {
+    /// Returns whether the credential of the agent's client, or of the message's sender, is still valid.
+    pub fn is_valid(&self, principal: &Arc<Principal>) -> bool {
+        !self.invalid_principals.contains(principal)
+    }
+
+    /// Returns whether the principal uses the certificate of another agent that is denied or revoked.
+    pub fn is_certificate_denied(&self, principal: &Principal) -> bool {
+        let Identity::Certificate { namespace, uid, .. } = &principal.identity else { return false };
+        // Users of other namespaces must not control this certificate.
+        let applies = |object: &AgentSummary| {
+            *object.namespace == **namespace || *object.namespace == *self.settings.own_namespace
+        };
+        self.certificate_holders.iter().any(|object| object.uid == *uid && object.is_denied() && applies(object))
+    }
+
     /// Returns the certificates and requests of the agent as a member of this fleet.
     pub fn certificates_of(&self, fleet: &FleetEntry) -> impl Iterator<Item = &AgentCertificate> {
-        let all = self.certificates.iter().map(AsRef::as_ref);
-        all.filter(|it: &&AgentCertificate| it.key.namespace == fleet.namespace && it.fleet == fleet.name)
+        self.certificates_in(&fleet.namespace).filter(|certificate| certificate.fleet == fleet.name)
+    }
+
+    fn certificates_in(&self, namespace: &str) -> impl Iterator<Item = &AgentCertificate> {
+        self.certificates.iter().filter(move |certificate| certificate.key.namespace == namespace).map(AsRef::as_ref)
     }
 
     /// Returns the certificate to offer to the agent as a member of this fleet.
@@ -84,30 +104,46 @@ impl AgentInputs<'_> {
     /// While the operator's own CA is being replaced, the result contains the old and the new one.
     pub fn authorities_of(&self, endpoint: &str) -> Option<String> {
         let endpoint: Uri = endpoint.parse().ok()?;
-        let authorities = self.listener.authorities_for(endpoint.host()?.trim_matches(['[', ']']))?;
-        let is_own = self.trust.authorities().zip(read_certificates(authorities.as_bytes()).ok());
-        let is_own = is_own.is_some_and(|(own, found)| found.iter().all(|one| own.bundle.contains(one)));
-        let bundle = self.trust.bundle().filter(|_| is_own);
-        Some(bundle.map_or_else(|| authorities.to_string(), |bundle| bundle.to_string()))
+        let host = endpoint.host()?.trim_matches(['[', ']']);
+        let authorities = self.listener.authorities_for(host)?;
+        if self.are_own_authorities(&authorities)
+            && let Some(bundle) = self.trust.bundle()
+        {
+            return Some(bundle.to_string());
+        }
+        Some(authorities.to_string())
+    }
+
+    fn are_own_authorities(&self, pem: &str) -> bool {
+        let Some(own) = self.trust.authorities() else { return false };
+        let Ok(authorities) = read_certificates(pem.as_bytes()) else { return false };
+        authorities.iter().all(|authority| own.bundle.contains(authority))
     }
 
     /// Returns whether the certificate that the agent used is revoked, or its CA is no longer trusted. Returns false
     /// while this replica does not know the CAs and certificates yet.
     pub fn is_certificate_revoked(&self, object: &AgentSummary) -> bool {
-        let used = object.certificate.as_ref().filter(|certificate| certificate.in_use_since.is_some());
-        let Some(serial) = used.and_then(|used| Serial::parse(&used.serial)) else { return false };
-        let certificates: Vec<_> =
-            self.certificates.iter().filter(|it| *it.key.namespace == *object.namespace).collect();
-        if self.trust.cluster().is_none() || !self.are_certificates_synced || certificates.is_empty() {
+        let Some(used) = &object.certificate else { return false };
+        if used.in_use_since.is_none() {
+            return false;
+        }
+        let Some(serial) = Serial::parse(&used.serial) else { return false };
+        if self.trust.cluster().is_none() || !self.are_certificates_synced {
+            return false;
+        }
+        let secrets: Vec<_> = self.certificates_in(&object.namespace).collect();
+        if secrets.is_empty() {
             return false;
         }
         // If no Secret contains the certificate any more, it was replaced because its CA is no longer trusted.
-        !certificates.iter().any(|it| {
-            it.certificates().any(|stored| {
-                stored.serial == serial
-                    && (stored.signer == Signer::External || self.trust.trusts(&stored.issuer))
-                    && !self.trust.is_revoked(&stored.issuer, &stored.serial)
-            })
-        })
+        let mut stored = secrets.into_iter().flat_map(AgentCertificate::certificates);
+        !stored.any(|certificate| certificate.serial == serial && self.is_trusted(certificate))
+    }
+
+    fn is_trusted(&self, certificate: &StoredCertificate) -> bool {
+        if self.trust.is_revoked(&certificate.issuer, &certificate.serial) {
+            return false;
+        }
+        certificate.signer == Signer::External || self.trust.trusts(&certificate.issuer)
     }
 }

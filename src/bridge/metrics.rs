@@ -1,11 +1,11 @@
-//! Metrics of agent sessions.
+//! The metrics of the bridge.
 
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
 };
 
-/// The metrics of the bridge.
+/// The metrics of the bridge. Each agent in the registry has one session, so `sessions` counts both.
 #[derive(Clone, Debug, Default)]
 pub struct SessionMetrics {
     pub sessions: Gauge,
@@ -17,6 +17,14 @@ pub struct SessionMetrics {
     pub pushes: Counter,
     pub requests: Counter,
     pub requests_refused: Counter,
+}
+
+/// An event that a decision about an agent counts.
+#[derive(Clone, Copy, Debug)]
+pub enum CountedEvent {
+    AgentDisconnected,
+    CertificateRequested,
+    CertificateRequestRefused,
 }
 
 impl SessionMetrics {
@@ -41,5 +49,14 @@ impl SessionMetrics {
         registry.register("certificate_requests", "Valid certificate requests from agents", metrics.requests.clone());
         registry.register("certificate_requests_refused", "CSRs that were refused", metrics.requests_refused.clone());
         metrics
+    }
+
+    pub(super) fn count(&self, event: CountedEvent) {
+        let counter = match event {
+            CountedEvent::AgentDisconnected => &self.agents_disconnected,
+            CountedEvent::CertificateRequested => &self.requests,
+            CountedEvent::CertificateRequestRefused => &self.requests_refused,
+        };
+        counter.inc();
     }
 }

@@ -1,15 +1,25 @@
 //! The agents connected to this replica: their sessions, access and offers. Every replica runs a bridge.
 //!
-//! The [`Bridge`] has one state for each agent, with its own lock. The bridge is called by:
+//! The [`Bridge`] has one state for each agent (`agent_state`), with its own lock. The bridge is called by:
 //!
 //! * the server, for each message and for each connection that opens or closes ([`opamp_server::Agents`]);
 //! * the status writer, when an agent's status is due ([`crate::agents::writer::AgentViews`]);
-//! * the store of effective configurations, when a text was stored or is needed again
+//! * the store of effective configurations, when one was stored or is needed again
 //!   ([`crate::effective_configs::StoreObserver`]);
 //! * [`Bridge::run`], which follows fleets, Agent objects, certificates and deadlines.
 //!
 //! Each call takes the same three steps, in `perform`: read the `inputs`, lock the agent and decide (`update`), then
 //! unlock it and perform the `actions`. The code in `update` has no access to the bridge.
+//!
+//! | word | meaning |
+//! |---|---|
+//! | session | the protocol's state machine for one agent, [`opamp::session::Session`] |
+//! | client | a connection with its credential; a gateway is the client of many agents |
+//! | other sender | a client that uses the instance UID of an agent, but is not known to be that agent |
+//! | claim | the statement in an agent's status that one replica serves the agent (`status_owner`) |
+//! | claim epoch | orders the claims on one agent |
+//! | rollout epoch | orders the changes of what one fleet offers |
+//! | ticket | allows an object for an agent that waits for approval (`pending_approvals`) |
 
 mod actions;
 mod agent_state;
@@ -28,12 +38,14 @@ mod duplicate_uid;
 mod effective_config;
 mod inputs;
 mod metrics;
+mod new_agent;
 mod pending_approvals;
 mod perform;
 mod prerequisites;
 mod receive;
 mod redaction;
 mod registry;
+mod rejection;
 mod rendering;
 mod status_callbacks;
 mod status_owner;
@@ -61,8 +73,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::{
-    connections::Connections, deadlines::Deadlines, duplicate_uid::RenamedUids, pending_approvals::PendingApprovals,
-    registry::AgentRegistry, submission_queue::SubmissionQueue,
+    certificate_submission::RefusedWrites, connections::Connections, deadlines::Deadlines, duplicate_uid::RenamedUids,
+    pending_approvals::PendingApprovals, registry::AgentRegistry, submission_queue::SubmissionQueue,
 };
 use crate::{
     agents::{cache::AgentCache, writer::StatusWriter},
@@ -95,7 +107,7 @@ pub struct BridgeDependencies {
     pub agent_cache: AgentCache,
     /// Writes the status of agents.
     pub writer: StatusWriter,
-    /// Stores the texts of effective configurations.
+    /// Stores effective configurations.
     pub effective_configs: Store,
     /// Authenticates clients and checks whether their credentials are still valid.
     pub credentials: Arc<dyn CredentialVerifier>,
@@ -112,7 +124,7 @@ pub struct BridgeDependencies {
 /// Receives each one-time message of an agent, with the fleet that admits the agent. It must not block.
 type MessageSubscriber = Box<dyn Fn(Option<&Arc<FleetEntry>>, InstanceUid, OneTimeMessage) + Send + Sync>;
 
-/// The sessions of this replica and their dependencies.
+/// The agents of this replica and their dependencies.
 pub struct Bridge {
     this: Weak<Self>,
     /// The turns in which clients have the files of their agents rendered in the background.
@@ -121,7 +133,7 @@ pub struct Bridge {
     memory_warning_limiter: LogLimiter<ShareKey, ()>,
     settings: BridgeSettings,
     parts: BridgeDependencies,
-    sessions: AgentRegistry,
+    agents: AgentRegistry,
     connections: Connections,
     deadlines: Deadlines,
     renamed_uids: Mutex<RenamedUids>,
@@ -131,10 +143,10 @@ pub struct Bridge {
     shared_offers: SharedOffers,
     component_names: Mutex<Interner>,
     /// One permit for each certificate request that waits for a user's approval.
-    stored_request_slots: Arc<Semaphore>,
+    stored_request_permits: Arc<Semaphore>,
     pending_approvals: Mutex<PendingApprovals>,
-    /// Limits the warnings about writes that the API server refuses, by namespace and reason.
-    write_warning_limiter: LogLimiter<(String, String), ()>,
+    /// Limits the warnings about writes that the API server refuses.
+    write_warning_limiter: LogLimiter<RefusedWrites, ()>,
     /// Limits the audit lines for decisions that clients can trigger at any rate.
     access_log: AccessAuditLog,
     subscriber: OnceLock<MessageSubscriber>,
@@ -142,14 +154,14 @@ pub struct Bridge {
 }
 
 impl Bridge {
-    /// Creates a bridge without sessions.
+    /// Creates a bridge without agents.
     #[must_use]
     pub fn new(settings: BridgeSettings, parts: BridgeDependencies, metrics: SessionMetrics) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             render_turns: FairQueue::new(Concurrency::HEAVY),
             memory_warning_limiter: LogLimiter::new(MEMORY_WARNING_INTERVAL, MAX_KINDS),
-            sessions: AgentRegistry::new(settings.max_sessions, metrics.sessions.clone()),
+            agents: AgentRegistry::new(settings.max_sessions, metrics.sessions.clone()),
             connections: Connections::default(),
             deadlines: Deadlines::default(),
             renamed_uids: Mutex::new(RenamedUids::new(settings.max_sessions)),
@@ -157,7 +169,7 @@ impl Bridge {
             certificate_log: CertificateAuditLog::default(),
             shared_offers: SharedOffers::default(),
             component_names: Mutex::default(),
-            stored_request_slots: Arc::new(Semaphore::new(MAX_STORED_REQUESTS)),
+            stored_request_permits: Arc::new(Semaphore::new(MAX_STORED_REQUESTS)),
             pending_approvals: Mutex::new(PendingApprovals::new(settings.max_pending)),
             write_warning_limiter: LogLimiter::new(WRITE_WARNING_INTERVAL, MAX_KINDS),
             access_log: AccessAuditLog::default(),

@@ -4,20 +4,22 @@ use std::sync::Arc;
 
 use opamp::{
     InstanceUid,
-    session::{Channel, ConnectionId, Outbound, ReidentificationReason},
+    session::{Channel, Outbound, ReidentificationReason},
     shares::{ShareKey, ShareUsage},
 };
+use opamp_operator_core::agent_summary::AgentSummary;
 use opamp_server::now;
+use parking_lot::MutexGuard;
 
 use super::{
     Bridge,
-    actions::AgentAction,
+    actions::{AgentAction, AgentActions},
+    agent_state::AgentState,
     client::AgentClient,
-    connections::Detachment,
     duplicate_uid::{DuplicateUidSender, Renaming},
     inputs::AgentInputs,
-    pending_approvals::ApprovalSlot,
-    registry::AgentSlot,
+    pending_approvals::ApprovalTicket,
+    registry::SharedAgent,
     update::AgentUpdate,
 };
 use crate::{
@@ -28,36 +30,65 @@ use crate::{
     certificates::audit::CertificateDecision,
 };
 
+/// What remains of a decision after the bridge has performed its actions.
+pub struct Decided<R> {
+    pub result: R,
+    /// The messages for the connection that caused the decision.
+    pub replies: Vec<Outbound>,
+}
+
 impl Bridge {
-    /// Decides about an agent and performs the actions. Does nothing if the agent has no session.
+    /// Decides about an agent and performs the actions. Does nothing if the registry does not have the agent.
     pub(super) fn update(&self, uid: InstanceUid, decide: impl FnOnce(&mut AgentUpdate<'_>)) {
-        if let Some(slot) = self.sessions.find(uid) {
-            self.update_slot(&slot, None, decide);
+        if let Some(agent) = self.agents.find(uid) {
+            self.update_agent(&agent, None, decide);
         }
     }
 
-    /// Like [`Self::update`], for an event on the connection of `sender`. Also returns the messages for it.
-    pub(super) fn update_slot<R>(
+    /// Like [`Self::update`], for an event on the connection of `sender`.
+    pub(super) fn update_agent<R>(
         &self,
-        slot: &AgentSlot,
+        agent: &SharedAgent,
         sender: Option<&AgentClient>,
         decide: impl FnOnce(&mut AgentUpdate<'_>) -> R,
-    ) -> (R, Vec<Outbound>) {
-        let (uid, result, actions) = loop {
-            let (uid, version, share_key, principals) = {
-                let state = slot.lock();
-                (state.session.uid(), state.version, state.share_key(), state.credentials_to_check(sender, now()))
-            };
+    ) -> Decided<R> {
+        let (mut state, inputs) = self.lock_with_inputs(agent, sender);
+        let uid = state.session.uid();
+        let mut update = AgentUpdate::begin(&mut state, &inputs, sender);
+        let result = decide(&mut update);
+        let AgentActions { index_changes, list, replies } = update.finish();
+        // The agent is still locked, so the index changes in the same order as the session.
+        for change in index_changes {
+            self.connections.apply(uid, change);
+        }
+        drop(state);
+        for action in list {
+            self.perform(uid, action);
+        }
+        Decided { result, replies }
+    }
+
+    /// Reads the inputs while the agent is not locked, and then locks it.
+    fn lock_with_inputs<'a>(
+        &self,
+        agent: &'a SharedAgent,
+        sender: Option<&AgentClient>,
+    ) -> (MutexGuard<'a, AgentState>, AgentInputs<'_>) {
+        loop {
+            let state = agent.lock();
+            let uid = state.session.uid();
+            let version = state.version();
+            let share_key = state.share_key();
+            let principals = state.credentials_to_check(sender, now());
+            drop(state);
+
             let inputs = self.read_inputs(uid, share_key, principals);
-            let mut state = slot.lock();
+            let state = agent.lock();
             // Another decision in between may have seen newer inputs, such as a revocation. This one must not undo it.
-            if state.version == version {
-                let mut update = AgentUpdate::begin(&mut state, &inputs, sender);
-                break (uid, decide(&mut update), update.finish());
+            if state.version() == version {
+                return (state, inputs);
             }
-        };
-        actions.list.into_iter().for_each(|action| self.perform(uid, action));
-        (result, actions.replies)
+        }
     }
 
     /// Reads the caches, and checks the credentials of these principals.
@@ -65,13 +96,12 @@ impl Bridge {
         &self,
         uid: InstanceUid,
         share_key: ShareKey,
-        mut principals: Vec<Arc<Principal>>,
+        principals: Vec<Arc<Principal>>,
     ) -> AgentInputs<'_> {
         let now = now();
-        let holders = principals.iter().filter_map(|principal| principal.identity.issued_to());
-        let other_holders = holders.filter(|holder| *holder != uid);
-        let certificate_holders = other_holders.flat_map(|holder| self.parts.agent_cache.get(&holder)).collect();
-        principals.retain(|principal| !self.parts.credentials.is_valid(principal, now.wall));
+        let certificate_holders = self.other_certificate_holders(uid, &principals);
+        let is_invalid = |principal: &Arc<Principal>| !self.parts.credentials.is_valid(principal, now.wall);
+        let invalid_principals = principals.into_iter().filter(is_invalid).collect();
         AgentInputs {
             settings: &self.settings,
             listener: &self.parts.listener,
@@ -83,49 +113,66 @@ impl Bridge {
             certificate_holders,
             are_certificates_synced: self.parts.certificates.is_synced(),
             certificates: self.parts.certificates.of_agent(&uid),
-            invalid_principals: principals,
-            has_many_sessions: self.sessions.has_many_sessions(share_key),
+            invalid_principals,
+            client_size: self.agents.client_size(share_key),
             now,
         }
     }
 
+    /// Returns the objects of the other agents whose certificates these principals use.
+    fn other_certificate_holders(&self, uid: InstanceUid, principals: &[Arc<Principal>]) -> Vec<Arc<AgentSummary>> {
+        principals
+            .iter()
+            .filter_map(|principal| principal.identity.issued_to())
+            .filter(|holder| *holder != uid)
+            .flat_map(|holder| self.parts.agent_cache.get(&holder))
+            .collect()
+    }
+
     fn perform(&self, uid: InstanceUid, action: AgentAction) {
         match action {
-            AgentAction::Send(socket, message) => self.connections.queue_message(socket, message),
+            AgentAction::Send { socket, message } => self.connections.queue_message(socket, message),
             AgentAction::Wake(socket) => self.connections.wake(socket, uid),
             AgentAction::Ping(socket) => self.connections.ping(socket),
-            AgentAction::Detach(socket, how) => self.detach(socket, uid, how),
             AgentAction::WriteStatus(urgency) => self.parts.writer.mark_changed(uid, urgency),
             AgentAction::SetDeadline(deadline) => self.deadlines.add(deadline, uid),
             AgentAction::RefreshFleet(fleet) => self.parts.fleet_cache.request_refresh(&fleet.namespace, &fleet.name),
-            AgentAction::ReserveApprovalSlot(fleet, client) => self.reserve_slot(uid, &fleet.namespace, &client),
+            AgentAction::RequestApprovalTicket { fleet, client } => self.issue_ticket(uid, &fleet.namespace, &client),
             AgentAction::Render(client) => self.render_later(uid, client),
-            AgentAction::StoreText(text) => self.store_text(uid, &text),
-            AgentAction::Publish(fleet, message) => {
+            AgentAction::StoreEffectiveConfig(reported) => self.store_effective_config(uid, &reported),
+            AgentAction::Publish { fleet, message } => {
                 if let Some(publish) = self.subscriber.get() {
                     publish(fleet.as_ref(), uid, message);
                 }
             }
             AgentAction::SubmitRequest(submission) => self.queue_request(submission),
-            AgentAction::AuditRefusedRequest(holder, reason) => {
+            AgentAction::AuditRefusedRequest { holder, reason } => {
                 self.certificate_log.refused(&CertificateDecision::refusal(holder, &reason), now().instant);
             }
             AgentAction::Audit(decision) => audit::record(&decision),
-            AgentAction::RecordNewUid(client, new_uid, reason) => {
-                // Over HTTP, the session recognizes the client by its sequence numbers.
-                let sender = client.channel().socket().map(|_| DuplicateUidSender::of(uid, &client));
-                self.renamed_uids.lock().record(new_uid, Renaming { previous: uid, reason }, sender, now().instant);
-                let word = match reason {
-                    ReidentificationReason::Requested => "Requested",
-                    ReidentificationReason::Duplicate => "Duplicate",
-                };
-                self.audit_new_uid(uid, &client, word);
+            AgentAction::RecordNewUid { client, new_uid, reason } => {
+                self.record_new_uid(new_uid, Renaming { previous: uid, reason }, &client);
             }
-            AgentAction::ReportReenrollment(fleet, identity) => {
+            AgentAction::ReportReenrollment { fleet, identity } => {
                 self.parts.credentials.report_reenrollment((&fleet.namespace, &fleet.name), uid, &identity);
             }
-            AgentAction::Count(counter) => _ = counter(&self.metrics).inc(),
+            AgentAction::Count(event) => self.metrics.count(event),
         }
+    }
+
+    /// Remembers and audits an instance UID that a session has assigned.
+    fn record_new_uid(&self, new_uid: InstanceUid, renaming: Renaming, client: &AgentClient) {
+        let sender = match client.channel() {
+            Channel::WebSocket(_) => Some(DuplicateUidSender::of(renaming.previous, client)),
+            // The session recognizes the client by its sequence numbers.
+            Channel::Http => None,
+        };
+        self.renamed_uids.lock().record(new_uid, renaming, sender, now().instant);
+        let reason = match renaming.reason {
+            ReidentificationReason::Requested => "Requested",
+            ReidentificationReason::Duplicate => "Duplicate",
+        };
+        self.audit_new_uid(renaming.previous, client, reason);
     }
 
     /// Writes an audit line at a limited rate, because a client can invent any number of instance UIDs.
@@ -134,22 +181,14 @@ impl Bridge {
         self.access_log.refused(&client.decision(uid, AccessOutcome::Reidentified, reason), now().instant);
     }
 
-    fn detach(&self, socket: ConnectionId, uid: InstanceUid, how: Detachment) {
-        self.connections.detach(socket, uid, how);
-        // The agent may have returned since the decision. Its session must not use a WebSocket that does not list it.
-        if self.sessions.inspect(uid, |state| state.session.uses_channel(Channel::WebSocket(socket))) == Some(true) {
-            self.update(uid, |update| update.socket_closed(socket));
-        }
-    }
-
-    fn reserve_slot(&self, uid: InstanceUid, namespace: &str, client: &AgentClient) {
+    fn issue_ticket(&self, uid: InstanceUid, namespace: &str, client: &AgentClient) {
         let client = client.principal.identity.client_key(client.connection.remote.ip());
         let cached = ShareUsage {
             client: self.parts.agent_cache.counts_of_client(&client).pending,
             namespace: self.parts.agent_cache.counts(namespace).pending,
         };
-        let slot = ApprovalSlot { namespace: namespace.into(), client, since: now().instant };
-        let slot = self.pending_approvals.lock().reserve(slot, cached);
-        self.update(uid, |update| update.set_approval_slot(slot));
+        let wanted = ApprovalTicket { namespace: namespace.into(), client, since: now().instant };
+        let ticket = self.pending_approvals.lock().issue(wanted, cached);
+        self.update(uid, |update| update.receive_approval_ticket(ticket));
     }
 }

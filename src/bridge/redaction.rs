@@ -40,33 +40,51 @@ pub struct KnownSecrets {
 impl KnownSecrets {
     /// Returns the secrets for an agent of this client.
     pub fn new(principal: &Principal, last_fleet: Option<Arc<Credentials>>, inputs: &AgentInputs<'_>) -> Self {
-        let is_own_tenant = |fleet: &FleetEntry| principal.identity.namespace() == Some(&fleet.namespace);
-        let is_readable = |fleet: &&Arc<FleetEntry>| {
-            fleet.admits(principal.into(), inputs.fleets.policy())
-                && (is_own_tenant(fleet) || acceptance(fleet, &inputs.objects) == Acceptance::Admitted)
-        };
-        let fleets: Vec<_> = inputs.fleets.iter().filter(is_readable).cloned().collect();
-        let certificates =
-            inputs.certificates.iter().filter(|it| fleets.iter().any(|fleet| fleet.namespace == it.key.namespace));
-        let keys = certificates.filter_map(|certificate| certificate.private_key.as_ref());
+        let fleets: Vec<_> = inputs.fleets.iter().filter(|fleet| may_read(principal, fleet, inputs)).cloned().collect();
+        let keys = inputs
+            .certificates
+            .iter()
+            .filter(|certificate| fleets.iter().any(|fleet| fleet.namespace == certificate.key.namespace))
+            .filter_map(|certificate| certificate.private_key.as_ref());
         let keys = SecretRedactor::of_texts(keys.map(|key| key.expose().as_bytes()));
         Self { fleets, last_fleet, keys }
     }
 
     /// Returns the redactors that know at least one secret.
     pub fn redactors(&self) -> Vec<&SecretRedactor> {
-        let others = self.last_fleet.iter().map(|credentials| credentials.redactor()).chain([&self.keys]);
-        self.fleets.iter().flat_map(|fleet| fleet.redactors()).chain(others.filter(|it| !it.is_empty())).collect()
+        let mut redactors: Vec<_> = self.fleets.iter().flat_map(|fleet| fleet.redactors()).collect();
+        if let Some(credentials) = &self.last_fleet
+            && !credentials.redactor().is_empty()
+        {
+            redactors.push(credentials.redactor());
+        }
+        if !self.keys.is_empty() {
+            redactors.push(&self.keys);
+        }
+        redactors
     }
+}
+
+/// Returns whether the client could get the secrets of this fleet anyway.
+fn may_read(principal: &Principal, fleet: &FleetEntry, inputs: &AgentInputs<'_>) -> bool {
+    if !fleet.admits(principal.into(), inputs.fleets.policy()) {
+        return false;
+    }
+    // The credential belongs to the tenant that owns the secrets.
+    if principal.identity.namespace() == Some(&fleet.namespace) {
+        return true;
+    }
+    acceptance(fleet, &inputs.objects) == Acceptance::Admitted
 }
 
 /// Returns a redactor for the client's enrollment token if the message quotes it. The operator keeps only the digest of a
 /// token, so it must test each word.
 pub fn quoted_token(message: &mut AgentToServer, principal: &Principal) -> SecretRedactor {
-    let (mut token, mut remaining) = (None, MESSAGE_BYTES);
+    let mut token = None;
+    let mut remaining = MESSAGE_BYTES;
     for_each_text(message, |text| {
-        let Some(less) = remaining.checked_sub(text.len().min(2 * END_BYTES)) else { return };
-        remaining = less;
+        let Some(rest) = remaining.checked_sub(searched_length(text)) else { return };
+        remaining = rest;
         let ends = if text.len() <= 2 * END_BYTES {
             [text, ""]
         } else {
@@ -95,9 +113,9 @@ pub fn redact_message(message: &mut AgentToServer, secrets: &[&SecretRedactor]) 
     }
     let searched = searched_bytes(message);
     let mut remaining = MESSAGE_BYTES;
-    let redact_text = |text: &mut String| match remaining.checked_sub(text.len().min(2 * END_BYTES)) {
-        Some(less) => {
-            remaining = less;
+    let redact_text = |text: &mut String| match remaining.checked_sub(searched_length(text)) {
+        Some(rest) => {
+            remaining = rest;
             *text = redact_ends(text, secrets);
         }
         None => *text = OMITTED.into(),
@@ -108,8 +126,13 @@ pub fn redact_message(message: &mut AgentToServer, secrets: &[&SecretRedactor]) 
 /// Returns the size of the texts that [`redact_message`] searches, in bytes.
 pub fn searched_bytes(message: &mut AgentToServer) -> usize {
     let mut bytes = 0;
-    for_each_text(message, |text| bytes += text.len().min(2 * END_BYTES));
+    for_each_text(message, |text| bytes += searched_length(text));
     bytes.min(MESSAGE_BYTES)
+}
+
+/// Returns how many bytes of a text are searched.
+fn searched_length(text: &str) -> usize {
+    text.len().min(2 * END_BYTES)
 }
 
 /// Redacts a text. Of a long one, returns only the ends.

@@ -1,6 +1,6 @@
-//! All sessions of this replica. Each session has its own lock.
+//! The states of all agents of this replica. Each state has its own lock.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, hash::Hash, sync::Arc};
 
 use opamp::{
     InstanceUid,
@@ -11,72 +11,103 @@ use prometheus_client::metrics::gauge::Gauge;
 
 use super::{agent_state::AgentState, connections::MAX_AGENTS_PER_CONNECTION};
 
-/// Agents of clients with more sessions than this have a lower priority. A gateway can have this many agents on one
+/// The agents of a client that has more than this have a lower priority. A gateway can have this many agents on one
 /// connection.
-const MANY_SESSIONS: usize = MAX_AGENTS_PER_CONNECTION;
+const MANY_AGENTS: usize = MAX_AGENTS_PER_CONNECTION;
 
 /// The state of one agent. The registry keeps it while another task has a reference.
-pub type AgentSlot = Arc<Mutex<AgentState>>;
+pub type SharedAgent = Arc<Mutex<AgentState>>;
 
-/// The sessions by instance UID. Their number is limited.
+/// Whether a client has more agents than [`MANY_AGENTS`].
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum ClientSize {
+    FewAgents,
+    ManyAgents,
+}
+
+/// The states of the agents. Their number is limited.
 pub struct AgentRegistry {
-    slots: RwLock<(HashMap<InstanceUid, AgentSlot>, FairShares)>,
+    table: RwLock<Table>,
     count: Gauge,
 }
 
+struct Table {
+    agents: HashMap<InstanceUid, SharedAgent>,
+    /// How many of them each client has.
+    shares: FairShares,
+}
+
 impl AgentRegistry {
-    /// Creates an empty registry. `count` shows the number of sessions.
+    /// Creates an empty registry. `count` shows the number of agents.
     pub fn new(limit: usize, count: Gauge) -> Self {
-        Self { slots: RwLock::new((HashMap::new(), FairShares::new(limit))), count }
+        let table = Table { agents: HashMap::new(), shares: FairShares::new(limit) };
+        Self { table: RwLock::new(table), count }
     }
 
-    /// Returns whether at least nine tenths of the slots are taken.
+    /// Returns whether the registry has reached nine tenths of its limit.
     pub fn is_nearly_full(&self) -> bool {
-        let (_, shares) = &*self.slots.read();
-        shares.taken() >= shares.limit().saturating_mul(9) / 10
+        let table = self.table.read();
+        table.shares.taken() >= table.shares.limit().saturating_mul(9) / 10
     }
 
-    /// Returns whether this client has more sessions than [`MANY_SESSIONS`].
-    pub fn has_many_sessions(&self, share_key: ShareKey) -> bool {
-        self.slots.read().1.used_by(share_key) > MANY_SESSIONS
+    pub fn client_size(&self, share_key: ShareKey) -> ClientSize {
+        let agents = self.table.read().shares.used_by(share_key);
+        if agents > MANY_AGENTS { ClientSize::ManyAgents } else { ClientSize::FewAgents }
     }
 
-    pub fn find(&self, uid: InstanceUid) -> Option<AgentSlot> {
-        self.slots.read().0.get(&uid).cloned()
+    pub fn find(&self, uid: InstanceUid) -> Option<SharedAgent> {
+        self.table.read().agents.get(&uid).cloned()
     }
 
-    /// Calls `work` with a session, if it exists. `work` must not change what the server sends to the agent.
+    /// Calls `work` with the state of an agent, if it exists. `work` must not change what the server sends to the agent.
     pub fn inspect<R>(&self, uid: InstanceUid, work: impl FnOnce(&mut AgentState) -> R) -> Option<R> {
-        self.find(uid).map(|slot| work(&mut slot.lock()))
+        self.find(uid).map(|agent| work(&mut agent.lock()))
     }
 
-    /// Adds a session, unless the agent has one by now. Returns `None` if the client may not have another session.
-    pub fn insert(&self, state: AgentState) -> Option<AgentSlot> {
-        let (slots, shares) = &mut *self.slots.write();
+    /// Adds an agent, unless another task has added it by now. Returns `None` if the client may not have another agent.
+    pub fn insert(&self, state: AgentState) -> Option<SharedAgent> {
+        let mut table = self.table.write();
         let uid = state.session.uid();
-        if !slots.contains_key(&uid) && shares.acquire(state.share_key()) {
-            self.count.inc();
-            slots.insert(uid, Arc::new(Mutex::new(state)));
+        if let Some(existing) = table.agents.get(&uid) {
+            return Some(Arc::clone(existing));
         }
-        slots.get(&uid).cloned()
+        if !table.shares.acquire(state.share_key()) {
+            return None;
+        }
+        let agent = Arc::new(Mutex::new(state));
+        table.agents.insert(uid, Arc::clone(&agent));
+        self.count.inc();
+        Some(agent)
     }
 
-    /// Drops a session if no task uses it and `is_obsolete` returns true.
+    /// Drops an agent if no task uses it and `is_obsolete` returns true.
     pub fn drop_if(&self, uid: InstanceUid, is_obsolete: impl FnOnce(&AgentState) -> bool) {
-        let (slots, shares) = &mut *self.slots.write();
-        let unused = slots.get_mut(&uid).and_then(Arc::get_mut).map(Mutex::get_mut);
-        let Some(state) = unused.filter(|state| is_obsolete(state)) else { return };
-        shares.release(state.share_key());
-        slots.remove(&uid);
-        self.count.dec();
-        if slots.capacity() > 4 * (slots.len() + 64) {
-            slots.shrink_to(slots.len() * 2);
+        let mut table = self.table.write();
+        let Some(agent) = table.agents.get_mut(&uid) else { return };
+        // This fails while another task has a reference.
+        let Some(unused) = Arc::get_mut(agent) else { return };
+        let state = unused.get_mut();
+        if !is_obsolete(state) {
+            return;
         }
+        let share_key = state.share_key();
+        table.shares.release(share_key);
+        table.agents.remove(&uid);
+        self.count.dec();
+        shrink_if_sparse(&mut table.agents);
     }
 
-    /// Returns the instance UIDs of all sessions.
+    /// Returns the instance UIDs of all agents.
     pub fn uids(&self) -> Vec<InstanceUid> {
-        self.slots.read().0.keys().copied().collect()
+        self.table.read().agents.keys().copied().collect()
+    }
+}
+
+/// Frees the memory of a table that is less than a quarter full. A small table stays, so that it is not copied often.
+pub fn shrink_if_sparse<K: Eq + Hash, V>(table: &mut HashMap<K, V>) {
+    const SPARE_ENTRIES: usize = 64;
+    if table.capacity() > 4 * (table.len() + SPARE_ENTRIES) {
+        table.shrink_to(2 * table.len());
     }
 }
 
@@ -97,26 +128,26 @@ mod tests {
     #[test]
     fn dropped_session_frees_its_place_in_the_registry() {
         let count = Gauge::default();
-        let sessions = AgentRegistry::new(1, count.clone());
+        let registry = AgentRegistry::new(1, count.clone());
         let (one, two) = (InstanceUid::generate(), InstanceUid::generate());
-        assert_eq!(sessions.insert(entry(one)).map(|state| state.lock().session.uid()), Some(one));
-        assert_eq!(sessions.insert(entry(two)).map(|_| ()), None, "the registry is full");
-        sessions.drop_if(one, |_| false);
-        let in_use = sessions.find(one);
-        sessions.drop_if(one, |_| true);
+        assert_eq!(registry.insert(entry(one)).map(|state| state.lock().session.uid()), Some(one));
+        assert_eq!(registry.insert(entry(two)).map(|_| ()), None, "the registry is full");
+        registry.drop_if(one, |_| false);
+        let in_use = registry.find(one);
+        registry.drop_if(one, |_| true);
         drop(in_use);
         assert_eq!(count.get(), 1);
-        sessions.drop_if(one, |_| true);
+        registry.drop_if(one, |_| true);
         assert_eq!(count.get(), 0);
-        assert_eq!(sessions.inspect(one, |_| ()), None);
-        assert_eq!(sessions.insert(entry(two)).map(|_| ()), Some(()));
-        assert_eq!(sessions.uids(), [two]);
+        assert_eq!(registry.inspect(one, |_| ()), None);
+        assert_eq!(registry.insert(entry(two)).map(|_| ()), Some(()));
+        assert_eq!(registry.uids(), [two]);
     }
 
     #[test]
     fn concurrent_drops_and_updates_keep_one_session_per_agent() {
         let count = Gauge::default();
-        let sessions = AgentRegistry::new(1_000, count.clone());
+        let registry = AgentRegistry::new(1_000, count.clone());
         let uids: Vec<_> = (0..4).map(|_| InstanceUid::generate()).collect();
         let sent_messages = AtomicUsize::new(0);
         thread::scope(|scope| {
@@ -124,30 +155,30 @@ mod tests {
                 scope.spawn(|| {
                     for round in 0..2_000 {
                         let uid = uids[round % uids.len()];
-                        let mine = sessions.insert(entry(uid)).map(|state| state.lock().session.uid());
+                        let mine = registry.insert(entry(uid)).map(|state| state.lock().session.uid());
                         assert_eq!(mine, Some(uid));
                         sent_messages.fetch_add(1, Ordering::Relaxed);
                     }
                 });
-                scope.spawn(|| (0..2_000).for_each(|round| sessions.drop_if(uids[round % uids.len()], |_| true)));
+                scope.spawn(|| (0..2_000).for_each(|round| registry.drop_if(uids[round % uids.len()], |_| true)));
             }
         });
         assert_eq!(sent_messages.into_inner(), 4_000);
-        let left = sessions.uids().len();
+        let left = registry.uids().len();
         assert_eq!(count.get(), i64::try_from(left).expect("few"));
-        uids.iter().for_each(|uid| sessions.drop_if(*uid, |_| true));
-        assert_eq!((count.get(), sessions.uids().len()), (0, 0));
+        uids.iter().for_each(|uid| registry.drop_if(*uid, |_| true));
+        assert_eq!((count.get(), registry.uids().len()), (0, 0));
     }
 
     #[test]
     fn registry_releases_memory_after_sessions_are_dropped() {
-        let sessions = AgentRegistry::new(100_000, Gauge::default());
+        let registry = AgentRegistry::new(100_000, Gauge::default());
         let uids: Vec<_> = (0..20_000).map(|_| InstanceUid::generate()).collect();
         for uid in &uids {
-            let _ = sessions.insert(entry(*uid)).map(|_| ());
+            let _ = registry.insert(entry(*uid)).map(|_| ());
         }
-        uids.iter().for_each(|uid| sessions.drop_if(*uid, |_| true));
-        let capacity = sessions.slots.read().0.capacity();
-        assert!(capacity <= 4 * 64 * 2, "{capacity} slots without sessions");
+        uids.iter().for_each(|uid| registry.drop_if(*uid, |_| true));
+        let capacity = registry.table.read().agents.capacity();
+        assert!(capacity <= 4 * 64 * 2, "room for {capacity} agents");
     }
 }

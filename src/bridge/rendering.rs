@@ -9,7 +9,7 @@ use opamp::{InstanceUid, reports::Attributes};
 use opamp_operator_core::fleets::{AssignmentInput, offers::remote_config::AgentFiles};
 use opamp_server::work::off_runtime;
 
-use super::{Bridge, client::AgentClient, registry::AgentSlot};
+use super::{Bridge, client::AgentClient, registry::SharedAgent};
 use crate::agents::retention::valid_object;
 
 impl Bridge {
@@ -17,19 +17,20 @@ impl Bridge {
     /// Returns `None` if the decision can do without.
     pub(super) fn render(
         &self,
-        slot: &AgentSlot,
+        agent: &SharedAgent,
         client: &AgentClient,
         reported: Option<Attributes>,
     ) -> Option<Arc<AgentFiles>> {
         let fleets = self.parts.fleet_cache.load();
-        let (uid, attributes, known) = {
-            let state = slot.lock();
-            if reported.is_none() && state.assignment.is_current(&fleets) {
-                return None;
-            }
-            let attributes = reported.or_else(|| state.session.record().description.clone());
-            (state.session.uid(), attributes, state.assignment.files().cloned())
-        };
+        let state = agent.lock();
+        if reported.is_none() && state.assignment.is_current(&fleets) {
+            return None;
+        }
+        let uid = state.session.uid();
+        let attributes = reported.or_else(|| state.session.record().description.clone());
+        let known = state.assignment.files().cloned();
+        drop(state);
+
         let objects = self.parts.agent_cache.get(&uid);
         let namespace = valid_object(&objects).map(|object| &*object.namespace);
         let input = AssignmentInput {
@@ -52,9 +53,9 @@ impl Bridge {
         let Some(bridge) = self.this.upgrade() else { return };
         tokio::spawn(async move {
             let render = || {
-                let Some(slot) = bridge.sessions.find(uid) else { return };
-                let files = bridge.render(&slot, &client, None);
-                bridge.update_slot(&slot, None, |update| update.finish_rendering(files));
+                let Some(agent) = bridge.agents.find(uid) else { return };
+                let files = bridge.render(&agent, &client, None);
+                bridge.update_agent(&agent, None, |update| update.finish_rendering(files));
             };
             bridge.render_turns.run(client.connection.share, render).await;
         });

@@ -69,7 +69,7 @@ pub struct SubmissionQueue {
 
 #[derive(Default)]
 struct CertificateRequestQueue {
-    of_agents: HashMap<InstanceUid, (Instant, CertificateSubmission)>,
+    of_agents: HashMap<InstanceUid, QueuedRequest>,
     /// The size of the requests of each namespace.
     bytes: HashMap<String, usize>,
     /// For each fleet, by namespace and name, the number of the last turn in which one of its requests was taken.
@@ -77,9 +77,30 @@ struct CertificateRequestQueue {
     last_turn: u64,
 }
 
+struct QueuedRequest {
+    due: Instant,
+    submission: CertificateSubmission,
+}
+
 impl CertificateRequestQueue {
+    /// Adds a request. Returns `false` if the queue is full, or if the namespace has used up its share.
+    fn add(&mut self, submission: CertificateSubmission, due: Instant) -> bool {
+        let namespace = &submission.holder.namespace;
+        let size = submission.request.pem().len();
+        let used = self.bytes.get(namespace).copied().unwrap_or_default();
+        let free = MAX_QUEUE_BYTES - self.bytes.values().sum::<usize>();
+        // Here, the namespaces are the clients that share the limit.
+        let share = ShareUsage { client: used, namespace: 0 };
+        if size > free || !share.may_grow(free) {
+            return false;
+        }
+        self.bytes.insert(namespace.clone(), used + size);
+        self.of_agents.insert(submission.holder.agent, QueuedRequest { due, submission });
+        true
+    }
+
     fn take(&mut self, agent: InstanceUid) -> Option<CertificateSubmission> {
-        let (_, submission) = self.of_agents.remove(&agent)?;
+        let submission = self.of_agents.remove(&agent)?.submission;
         *self.bytes.get_mut(&submission.holder.namespace)? -= submission.request.pem().len();
         self.bytes.retain(|_, bytes| *bytes > 0);
         Some(submission)
@@ -89,9 +110,12 @@ impl CertificateRequestQueue {
     /// API server accepts requests slowly, and a fleet with many agents or many repeated requests must not use all of
     /// its capacity.
     fn take_next(&mut self, now: Instant) -> Option<CertificateSubmission> {
-        let due = self.of_agents.iter().filter(|(_, (due, _))| *due <= now);
-        let next = due.min_by_key(|(agent, (due, submission))| (self.turn(&submission.holder), *due, **agent));
-        let submission = next.map(|(agent, _)| *agent).and_then(|agent| self.take(agent))?;
+        let due = self.of_agents.values().filter(|queued| queued.due <= now);
+        let next = due.min_by_key(|queued| {
+            let holder = &queued.submission.holder;
+            (self.turn(holder), queued.due, holder.agent)
+        })?;
+        let submission = self.take(next.submission.holder.agent)?;
         self.last_turn += 1;
         let CertificateHolder { namespace, fleet, .. } = submission.holder.clone();
         self.turns.entry(namespace).or_default().insert(fleet, self.last_turn);
@@ -121,15 +145,9 @@ impl SubmissionQueue {
             return true;
         }
         waiting.take(agent);
-        let (namespace, size) = (&submission.holder.namespace, submission.request.pem().len());
-        let used = waiting.bytes.get(namespace).copied().unwrap_or_default();
-        let free = MAX_QUEUE_BYTES - waiting.bytes.values().sum::<usize>();
-        let share = ShareUsage { client: used, namespace: 0 };
-        if size > free || !share.may_grow(free) {
+        if !waiting.add(submission, now + delay) {
             return false;
         }
-        waiting.bytes.insert(namespace.clone(), used + size);
-        waiting.of_agents.insert(agent, (now + delay, submission));
         drop(waiting);
         self.changed.notify_one();
         true
@@ -143,7 +161,7 @@ impl SubmissionQueue {
                 if let Some(submission) = waiting.take_next(now().instant) {
                     return submission;
                 }
-                waiting.of_agents.values().map(|(due, _)| *due).min()
+                waiting.of_agents.values().map(|queued| queued.due).min()
             };
             let due = due.unwrap_or_else(|| now().instant + MAX_RETRY_DELAY);
             let _ = timeout_at(due.into(), self.changed.notified()).await;

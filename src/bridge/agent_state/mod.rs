@@ -1,5 +1,20 @@
-//! The state of one agent at this replica: its session, its identity, its fleet, and the owner of its status.
+//! The state of one agent at this replica. Each fact has one owner:
+//!
+//! | fact | owner |
+//! |---|---|
+//! | the agent's last report | the record of the [`Session`]; [`restored`] gives it a start |
+//! | the agent's connection, and other senders of its instance UID | the [`Session`] |
+//! | the credentials behind these | [`Clients`] |
+//! | whether the agent is admitted | [`Admission`] |
+//! | its earlier instance UIDs | [`UidOrigin`] |
+//! | its fleet and revision | [`AgentAssignment`] |
+//! | which replica writes its status | [`StatusOwnership`] |
 
+pub mod admission;
+mod clients;
+pub mod restored;
+pub mod suspension;
+mod uid_origin;
 mod view;
 
 use std::{
@@ -7,159 +22,141 @@ use std::{
     time::{Duration, Instant},
 };
 
-use jiff::Timestamp;
 use opamp::{
     InstanceUid,
+    heartbeat::Heartbeat,
     memory::Reservation,
-    offers::{CertificateRequests, FailedOffer, Offer, OfferKind},
-    session::{Channel, Presence, RestoredState, Session},
+    offers::{CertificateRequests, Offer},
+    session::{Channel, ConnectionId, Session},
     shares::ShareKey,
     time::Now,
 };
 use opamp_operator_core::{
-    agent_summary::{Acceptance, AccessDenial, AgentSummary, RequestsSummary, RevisionSummary},
+    agent_summary::{AgentSummary, RequestsSummary, RevisionSummary},
     fleets::FleetEntry,
 };
-use thin_vec::ThinVec;
 use tokio::sync::OwnedSemaphorePermit;
 
+use self::{admission::Admission, clients::Clients, suspension::OfferSuspension, uid_origin::UidOrigin};
 use super::{
     assignment::{AgentAssignment, DesiredConnectionSettings},
     client::AgentClient,
     connection_settings::AgentSettings,
-    deadlines::advance_timer,
+    deadlines::{Timer, TimerEvent, earliest},
     effective_config::EffectiveConfigState,
-    pending_approvals::ApprovalWait,
     prerequisites::{AssignedAgent, OfferPrerequisites},
-    status_owner::{RemoteSession, StatusOwner, StatusOwnership},
+    registry::ClientSize,
+    status_owner::{RemoteClaim, StatusOwnership},
 };
 use crate::{
     agents::retention::valid_object,
-    authentication::{audit::AccessOutcome, principal::Principal},
+    authentication::principal::Principal,
     certificates::{csr::CertificateRequest, key::KeyId},
     kubernetes::leases::HolderIdentity,
 };
 
 /// The memory of an agent that has reported nothing, in bytes: its state, and its entries in the registry, the status
 /// writer and the deadlines.
-pub const SESSION_BYTES: usize = 3 << 10;
+pub const EMPTY_AGENT_BYTES: usize = 3 << 10;
 
 /// The state of one agent at this replica. Rare parts are boxed, because a replica has ten thousand of these.
 pub struct AgentState {
     pub session: Session,
-    /// Counts the decisions about this agent.
-    pub version: u32,
-    /// The deadline that is scheduled for this session.
-    pub timer: Option<Instant>,
+    pub clients: Clients,
+    pub admission: Admission,
+    pub uid_origin: UidOrigin,
     pub status: StatusOwnership,
-    /// Pays for this state. Its account belongs to the agent's first client.
-    pub memory: Reservation,
-    /// The agent has polled only once, and its client has many sessions. It gets no object until it polls again.
-    pub awaits_second_poll: bool,
-    /// `None` unless the fleet stores effective configurations.
-    pub effective_config: Option<Box<EffectiveConfigState>>,
-    /// Until when heartbeats take the fast path, because they need only an acknowledgement. Each decision resets it.
-    pub fast_path_until: Option<Instant>,
+    /// The agent's object in the cache. While there are two objects, the one that will be kept.
+    pub object: Option<Arc<AgentSummary>>,
+    /// When the next command in that object is due.
+    pub next_command_at: Option<Instant>,
+
     pub assignment: AgentAssignment,
+    pub suspension: OfferSuspension,
     /// `None` unless the fleet has packages, or the configuration is withheld.
     pub prerequisites: Option<Box<OfferPrerequisites>>,
     /// `None` unless the fleet has connection settings.
     pub connection_settings: Option<Box<AgentSettings>>,
+    /// `None` unless the fleet stores effective configurations.
+    pub effective_config: Option<Box<EffectiveConfigState>>,
     /// Stays the same while the fleet is unknown, so that the server's capability does not change back and forth.
     pub certificate_requests: CertificateRequests,
     pub open_request: Option<Box<OpenRequest>>,
-    /// The client that connects for the agent, or did so last.
-    pub client: Option<AgentClient>,
-    /// Whether that client has passed the access check since the last change in the cluster.
-    pub is_access_checked: bool,
-    /// Other clients with this instance UID, one for each channel. One of them may turn out to be the agent.
-    pub candidates: ThinVec<AgentClient>,
-    pub previous_uid: Option<Box<PreviousUid>>,
-    /// The agent whose revocation also applies to this one.
-    pub predecessor: Option<InstanceUid>,
-    /// The agent's object in the cache. While there are two objects, the one that will be kept.
-    pub object: Option<Arc<AgentSummary>>,
-    /// When the next command in that object is due.
-    pub next_command_at: Option<Box<Instant>>,
-    pub approval: ApprovalWait,
-    /// The last audit line about the current client: its outcome, and a digest of its fleet.
-    pub last_audited: Option<(AccessOutcome, u32)>,
-    /// Set while a user has denied or revoked the agent.
-    pub denial: Option<AccessDenial>,
-    pub suspension: Option<Box<OfferSuspension>>,
-    /// Whether the agent's fleet admits it, or requires an approval first.
-    pub fleet_acceptance: Acceptance,
-    /// Whether the status that a previous process or another replica wrote has been read.
-    pub is_status_read: bool,
-}
 
-/// A period in which an agent gets no offers.
-pub struct OfferSuspension {
-    pub until: Instant,
-    pub cause: SuspensionCause,
-}
-
-#[derive(Eq, PartialEq)]
-pub enum SuspensionCause {
-    /// Another replica may still report that it serves the agent with this instance UID.
-    OtherReplica,
-    /// The agent has not finished its start.
-    Starting,
-}
-
-/// The instance UID of an agent before the operator assigned the current one. The certificate for the previous one
-/// authenticates the agent as long as the session exists (CSR-11).
-pub struct PreviousUid {
-    pub uid: InstanceUid,
-    /// When it expires, if only the status of another replica proves it.
-    pub until: Option<Instant>,
+    /// Pays for this state. Its account belongs to the agent's first client.
+    pub memory: Reservation,
+    /// Counts the decisions about this agent.
+    version: u32,
+    timer: Timer,
+    /// Until when heartbeats take the fast path, because they need only an acknowledgement. Each decision resets it.
+    fast_path_until: Option<Instant>,
+    /// The agent has polled only once, and its client has many agents. It gets no object until it polls again.
+    awaits_second_poll: bool,
 }
 
 /// A certificate request without an answer. The agent does not repeat it, because it was acknowledged (AMB-29).
 pub enum OpenRequest {
     /// It waits for the agent's fleet or for an approval. The permit limits the number of such requests.
-    Undecided(CertificateRequest, OwnedSemaphorePermit),
-    /// It waits for the leader, in this namespace and for this key.
-    Submitted(String, KeyId),
+    Undecided { request: CertificateRequest, permit: OwnedSemaphorePermit },
+    /// It waits for the leader.
+    Submitted { namespace: String, key: KeyId },
 }
 
 impl AgentState {
     /// Creates the state of an agent from its objects in the cache.
     pub fn new(uid: InstanceUid, memory: Reservation, objects: &[Arc<AgentSummary>], http_silence: Duration) -> Self {
         let object = valid_object(objects).cloned();
-        let had_requests = object.as_ref().is_some_and(|object| object.certificate.is_some());
+        let restored = object.as_deref().map(restored::from_summary);
+        let mut uid_origin = UidOrigin::default();
+        uid_origin.set_predecessor(object.as_ref().and_then(|object| object.predecessor));
+        let has_certificate = object.as_ref().is_some_and(|object| object.certificate.is_some());
+        let certificate_requests =
+            if has_certificate { CertificateRequests::Served } else { CertificateRequests::NotServed };
         Self {
-            session: Session::new(uid, object.as_deref().map(restored_state)).with_silence_limit(http_silence),
-            version: 0,
-            timer: None,
+            session: Session::new(uid, restored).with_silence_limit(http_silence),
+            clients: Clients::default(),
+            admission: Admission::default(),
+            uid_origin,
             status: StatusOwnership::default(),
-            memory,
-            awaits_second_poll: false,
-            effective_config: None,
-            fast_path_until: None,
-            assignment: AgentAssignment::default(),
-            prerequisites: None,
-            connection_settings: None,
-            certificate_requests: if had_requests {
-                CertificateRequests::Served
-            } else {
-                CertificateRequests::NotServed
-            },
-            open_request: None,
-            client: None,
-            is_access_checked: false,
-            candidates: ThinVec::new(),
-            previous_uid: None,
-            predecessor: object.as_ref().and_then(|object| object.predecessor),
             object,
             next_command_at: None,
-            approval: ApprovalWait::No,
-            last_audited: None,
-            denial: None,
-            suspension: None,
-            fleet_acceptance: Acceptance::Admitted,
-            is_status_read: false,
+            assignment: AgentAssignment::default(),
+            suspension: OfferSuspension::None,
+            prerequisites: None,
+            connection_settings: None,
+            effective_config: None,
+            certificate_requests,
+            open_request: None,
+            memory,
+            version: 0,
+            timer: Timer::default(),
+            fast_path_until: None,
+            awaits_second_poll: false,
         }
+    }
+
+    /// Returns a number that changes with each decision about the agent.
+    pub fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// Marks the start of a decision. It may change what a heartbeat needs, so the fast path ends.
+    pub fn begin_decision(&mut self) {
+        self.version = self.version.wrapping_add(1);
+        self.fast_path_until = None;
+    }
+
+    pub fn open_fast_path(&mut self, until: Instant) {
+        self.fast_path_until = Some(until);
+    }
+
+    pub fn is_fast_path_open(&self, now: Instant) -> bool {
+        self.fast_path_until.is_some_and(|until| now < until)
+    }
+
+    /// Receives a heartbeat on the fast path. Returns false, and changes nothing, if it needs the regular path.
+    pub fn take_heartbeat(&mut self, heartbeat: &Heartbeat, from: ConnectionId, now: Instant) -> bool {
+        self.is_fast_path_open(now) && self.session.take_heartbeat(heartbeat, from, now)
     }
 
     /// Returns the key under which the agent counts towards limits that clients share.
@@ -169,24 +166,51 @@ impl AgentState {
 
     /// Makes the client pay for what the agent has reported. The status writer keeps a second copy of it.
     pub fn record_memory(&mut self) {
-        self.memory.record(SESSION_BYTES + 2 * self.session.record().memory_bytes());
+        self.memory.record(EMPTY_AGENT_BYTES + 2 * self.session.record().memory_bytes());
     }
 
-    /// Forgets offers that did not fit into the memory, so that the next decision tries again. Returns whether there were any.
+    /// Drops what only a connected agent needs, or one whose status must still be written.
+    pub fn free_memory(&mut self) {
+        self.assignment.free_memory();
+        self.prerequisites = None;
+        self.connection_settings = None;
+        self.suspension = OfferSuspension::None;
+        self.admission.return_ticket();
+    }
+
+    /// Forgets offers that did not fit into the memory, so that the next decision tries again. Returns whether there
+    /// were any.
     pub fn retry_offers(&mut self) -> bool {
-        let lacks_settings = self.connection_settings.as_ref().is_some_and(|settings| settings.is_over_budget());
-        let lacks_packages = self.prerequisites.as_ref().is_some_and(|prerequisites| prerequisites.is_over_budget);
-        self.assignment.retry_files() || lacks_settings || lacks_packages
+        let lacks_files = self.assignment.retry_files();
+        let lacks_settings = self.connection_settings.as_deref().is_some_and(AgentSettings::is_over_budget);
+        let lacks_packages = self.prerequisites.as_deref().is_some_and(OfferPrerequisites::is_over_budget);
+        lacks_files || lacks_settings || lacks_packages
     }
 
     /// Returns whether the sender needs no access check: it has passed one on this WebSocket, and nothing has changed
     /// since.
     pub fn is_authorized(&self, sender: &AgentClient, now: Now) -> bool {
-        self.session.channel() == Some(Channel::WebSocket(sender.connection.id))
-            && self.is_access_checked
-            && self.status.is_ours()
-            && self.previous_uid.as_ref().is_none_or(|previous| previous.until.is_none())
-            && sender.principal.expires.is_none_or(|expires| now.wall < expires)
+        // Each HTTP request has its own credential.
+        if !self.is_on_socket(sender.connection.id) {
+            return false;
+        }
+        if !self.admission.is_access_checked() {
+            return false;
+        }
+        // Another identity may have taken the instance UID at another replica.
+        if !self.status.is_ours() {
+            return false;
+        }
+        // The last two rules depend on the time, which no change in the cluster announces.
+        if self.uid_origin.can_expire() {
+            return false;
+        }
+        sender.principal.expires.is_none_or(|expires| now.wall < expires)
+    }
+
+    /// Returns whether the agent itself, and not another sender, is connected on this WebSocket.
+    pub fn is_on_socket(&self, socket: ConnectionId) -> bool {
+        self.session.channel() == Some(Channel::WebSocket(socket))
     }
 
     /// Returns the principals whose credentials the next decision depends on.
@@ -194,22 +218,19 @@ impl AgentState {
         if sender.is_some_and(|sender| self.is_authorized(sender, now)) {
             return Vec::new();
         }
-        self.client.iter().chain(sender).map(|client| Arc::clone(&client.principal)).collect()
+        let mut principals = Vec::new();
+        if let Some(current) = self.principal() {
+            principals.push(Arc::clone(current));
+        }
+        if let Some(sender) = sender {
+            principals.push(Arc::clone(&sender.principal));
+        }
+        principals
     }
 
     /// Returns the last known principal of the agent.
     pub fn principal(&self) -> Option<&Arc<Principal>> {
-        self.client.as_ref().map(|client| &client.principal)
-    }
-
-    /// Returns whether the agent is admitted.
-    pub fn acceptance(&self) -> Acceptance {
-        self.denial.map_or(self.fleet_acceptance, AccessDenial::acceptance)
-    }
-
-    /// Returns the agent's fleet if the agent is admitted.
-    pub fn admitting_fleet(&self) -> Option<&Arc<FleetEntry>> {
-        self.fleet().filter(|_| self.acceptance() == Acceptance::Admitted)
+        self.clients.current().map(|client| &client.principal)
     }
 
     /// Returns the agent's fleet.
@@ -217,10 +238,16 @@ impl AgentState {
         self.assignment.fleet()
     }
 
-    /// Returns the namespace of the agent's object if a session has claimed it. Any user can create an unclaimed object
+    /// Returns the agent's fleet if the agent is admitted.
+    pub fn admitting_fleet(&self) -> Option<&Arc<FleetEntry>> {
+        if self.admission.is_admitted() { self.fleet() } else { None }
+    }
+
+    /// Returns the namespace of the agent's object if a replica has claimed it. Any user can create an unclaimed object
     /// in their own namespace, and must not get the agent's status that way.
-    fn claimed_namespace(&self) -> Option<&str> {
-        self.object.as_ref().filter(|object| object.is_claimed()).map(|object| &*object.namespace)
+    pub fn claimed_namespace(&self) -> Option<&str> {
+        let object = self.object.as_ref()?;
+        if object.is_claimed() { Some(&object.namespace) } else { None }
     }
 
     /// Returns the requests of users in the agent's object.
@@ -233,17 +260,38 @@ impl AgentState {
         self.object.as_deref()?.revision.as_ref()
     }
 
-    /// Returns whether the agent has polled only once, its client has many sessions, and this time has passed since the
-    /// poll.
-    pub fn has_not_returned(&self, time: Duration, now: Now) -> bool {
-        let polled = self.session.presence().and_then(Presence::single_poll_at).filter(|_| self.awaits_second_poll);
-        polled.is_some_and(|at| now.instant.saturating_duration_since(at) >= time)
+    /// Returns whether the agent has no object yet and its client has many agents. The objects of other clients are
+    /// then created first.
+    pub fn has_low_priority(&self, client_size: ClientSize) -> bool {
+        self.object.is_none() && client_size == ClientSize::ManyAgents
+    }
+
+    /// Decides whether the agent must poll a second time before it gets an object.
+    pub fn review_second_poll(&mut self, client_size: ClientSize) {
+        if self.single_poll_at().is_none() {
+            self.awaits_second_poll = false;
+        } else if self.has_low_priority(client_size) {
+            self.awaits_second_poll = true;
+        }
+    }
+
+    pub fn awaits_second_poll(&self) -> bool {
+        self.awaits_second_poll
+    }
+
+    /// Returns whether the bridge has waited this long for the agent's second poll.
+    pub fn has_missed_second_poll(&self, timeout: Duration, now: Now) -> bool {
+        let Some(polled_at) = self.single_poll_at() else { return false };
+        self.awaits_second_poll && now.instant.saturating_duration_since(polled_at) >= timeout
+    }
+
+    fn single_poll_at(&self) -> Option<Instant> {
+        self.session.presence()?.single_poll_at()
     }
 
     /// Returns the connection settings of the agent's fleet.
     pub fn desired_connection_settings(&self) -> DesiredConnectionSettings<'_> {
-        if self.denial.is_some() || self.suspension.as_ref().is_some_and(|it| it.cause == SuspensionCause::OtherReplica)
-        {
+        if self.admission.denial().is_some() || self.suspension.waits_for_other_replica() {
             return DesiredConnectionSettings::Undetermined;
         }
         self.assignment.desired_connection_settings(self.last_offered_revision())
@@ -252,28 +300,30 @@ impl AgentState {
     /// Returns the current offer for the agent.
     pub fn offer(&self) -> Offer {
         let certificate_requests = self.certificate_requests;
-        if self.acceptance() != Acceptance::Admitted || self.suspension.is_some() {
+        if !self.admission.is_admitted() || self.suspension.is_active() {
             // The agent can still request a certificate. The request waits, too (CSR-04).
             return Offer { certificate_requests, ..Offer::default() };
         }
-        let connection_settings = self.connection_settings.as_ref().and_then(|settings| settings.offer());
         let mut offer = self.assignment.offer(self.last_offered_revision());
         if let Some(prerequisites) = &self.prerequisites {
             prerequisites.apply_to(&mut offer);
         }
+        let connection_settings = self.connection_settings.as_deref().and_then(AgentSettings::offer);
         Offer { connection_settings, certificate_requests, ..offer }
     }
 
     /// Returns the agent with its revision, if this replica may offer the revision.
     pub fn assigned(&self) -> Option<AssignedAgent<'_>> {
         let last_offered = self.last_offered_revision();
-        let is_behind = last_offered.is_some_and(|last_offered| self.assignment.is_behind(last_offered));
+        if self.assignment.is_behind(last_offered) {
+            return None;
+        }
         Some(AssignedAgent {
             session: &self.session,
             attributes: self.session.record().description.as_ref()?,
             object: self.object.as_deref(),
             fleet: self.admitting_fleet()?,
-            revision: self.assignment.offered_revision().filter(|_| !is_behind)?,
+            revision: self.assignment.offered_revision()?,
             components: self.assignment.files().map_or(&[], |files| &files.components),
             account: self.memory.account(),
             config: self.assignment.offer(last_offered).remote_config.map(|config| config.hash),
@@ -281,47 +331,47 @@ impl AgentState {
     }
 
     /// Returns when to check the agent again, unless something else happens before.
-    pub fn deadline(&self) -> Option<Instant> {
-        let settings = self.connection_settings.as_ref().and_then(|settings| settings.recheck_at);
-        let command = self.next_command_at.as_deref().copied();
-        let suspension = self.suspension.as_ref().map(|suspension| suspension.until);
-        [self.session.deadline(), command, self.assignment.deadline(), settings, suspension].into_iter().flatten().min()
+    fn deadline(&self) -> Option<Instant> {
+        earliest([
+            self.session.deadline(),
+            self.next_command_at,
+            self.assignment.deadline(),
+            self.connection_settings.as_deref().and_then(AgentSettings::recheck_at),
+            self.suspension.deadline(),
+        ])
     }
 
     /// Returns the deadline if the caller must schedule it.
     pub fn schedule_deadline(&mut self) -> Option<Instant> {
-        let deadline = self.deadline();
-        advance_timer(&mut self.timer, deadline)
+        self.timer.advance(self.deadline())
     }
 
-    /// Returns whether the session can be dropped. The session of a disconnected agent is kept for a while, because it
-    /// avoids a full report when the agent returns (STS-02). It is not needed if the agent uses another replica by now.
+    /// Returns what it means that this scheduled deadline has expired.
+    pub fn expire_timer(&mut self, expired: Instant, now: Instant) -> TimerEvent {
+        self.timer.expire(expired, self.deadline(), now)
+    }
+
+    /// Returns whether this state can be dropped. The state of a disconnected agent is kept for a while, because its
+    /// session avoids a full report when the agent returns (STS-02).
     pub fn may_be_dropped(&self, kept_for: Duration, owner: &HolderIdentity, now: Now) -> bool {
-        let is_obsolete = matches!(self.status.owner, StatusOwner::Released(since)
-            if since + kept_for <= now.instant || self.remote_session(owner).is_some());
+        if !self.session.is_removable(now) {
+            return false;
+        }
+        // The agent has never connected, so there is nothing to write.
+        if self.session.presence().is_none() {
+            return true;
+        }
         // The writer never releases the status of an agent that may not have an object.
-        let is_refused = matches!(self.approval, ApprovalWait::LimitReached) && self.claimed_namespace().is_none();
-        self.session.is_removable(now) && (is_obsolete || is_refused || self.session.presence().is_none())
+        if self.admission.is_ticket_refused() && self.claimed_namespace().is_none() {
+            return true;
+        }
+        let Some(released_at) = self.status.released_at() else { return false };
+        // The session is out of date if the agent uses another replica by now.
+        released_at + kept_for <= now.instant || self.remote_claim(owner).is_some()
     }
 
-    /// Returns the remote session that was the last to write the agent's object.
-    pub fn remote_session(&self, owner: &HolderIdentity) -> Option<RemoteSession> {
-        RemoteSession::of(self.object.as_ref()?, owner, self.session.presence()?.since)
+    /// Returns the claim in the agent's object, unless this process has written it.
+    pub fn remote_claim(&self, owner: &HolderIdentity) -> Option<RemoteClaim> {
+        RemoteClaim::of(self.object.as_ref()?, owner, self.session.presence()?.since)
     }
-}
-
-/// Returns the state of an agent from its object, so that a restart repeats no offer.
-pub fn restored_state(object: &AgentSummary) -> RestoredState {
-    let (settings, mut restored) =
-        (object.connection_settings.as_deref().cloned().unwrap_or_default(), RestoredState::default());
-    // The errors and the times are read later.
-    let failure = |hash: &[u8]| FailedOffer { hash: hash.to_vec(), error: String::new(), at: Timestamp::UNIX_EPOCH };
-    for (kind, reported, failed) in [
-        (OfferKind::RemoteConfig, object.last_reported.as_deref(), object.failed.as_ref().map(|it| &*it.hash)),
-        (OfferKind::ConnectionSettings, settings.last_reported.as_deref(), settings.failed.as_deref()),
-    ] {
-        (restored.reported[kind], restored.failed[kind]) = (reported.map(Box::from), failed.map(failure).map(Box::new));
-    }
-    restored.delivered[OfferKind::ConnectionSettings] = settings.offered;
-    restored
 }

@@ -2,56 +2,101 @@
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use opamp::{offers::OfferKind, session::Presence};
+use opamp::{
+    offers::OfferKind,
+    session::{Channel, Presence},
+};
 use opamp_operator_api::agent::{AgentTransport, CertificateStatus};
 use opamp_operator_core::agent_summary::Acceptance;
 
 use super::AgentState;
 use crate::{
     agents::status::view::{
-        AgentView, AssignmentView, ConnectionSettingsView, ConnectionView, FleetOfferView, FleetView,
-        IssuedCertificateView, LivenessView, OfferConditionView, PrerequisitesView, UnmatchedCause,
+        AgentView, AssignmentView, ConnectionSettingsView, ConnectionView, EffectiveConfigView, FleetOfferView,
+        FleetView, IssuedCertificateView, LivenessView, OfferConditionView, PrerequisitesView, UnmatchedCause,
     },
     authentication::principal::Proof,
     bridge::{
         assignment::DesiredConnectionSettings, client::AgentClient, connection_settings::AgentSettings,
-        effective_config::EffectiveConfigState, pending_approvals::ApprovalWait,
+        effective_config::EffectiveConfigState,
     },
 };
+
+/// The assignment that the status shows.
+struct Placement<'a> {
+    assignment: AssignmentView,
+    /// The namespace of the agent's object. `None` if it belongs to the operator's own namespace.
+    namespace: Option<&'a str>,
+}
 
 impl AgentState {
     /// Returns the current view. `None` if another replica owns the status, or if this replica does not know enough
     /// about the agent yet.
     pub fn view(&self, own_namespace: &str) -> Option<AgentView> {
-        let is_ready = self.status.is_ours() && !matches!(self.approval, ApprovalWait::Reserving);
-        let (client, presence) = (self.client.as_ref().filter(|_| is_ready)?, self.session.presence()?);
-        let (assignment, namespace) = self.assignment_to_show()?;
-        let settings = self.connection_settings.as_deref();
-        let is_undetermined = matches!(self.desired_connection_settings(), DesiredConnectionSettings::Undetermined);
-        let without_settings =
-            if is_undetermined { ConnectionSettingsView::Undetermined } else { ConnectionSettingsView::Nothing };
-        let (fleet, reported) =
-            (self.admitting_fleet().map(AsRef::as_ref), self.session.record().effective_config.as_deref());
-        // The status contains whole seconds.
-        let whole_seconds = |time: Timestamp| Timestamp::from_second(time.as_second()).ok();
-        let reoffer = self.requests().and_then(|requests| requests.reoffer_requested.max(requests.reoffer_granted));
+        if !self.status.is_ours() {
+            return None;
+        }
+        // It is not decided yet whether the agent may have an object.
+        if self.admission.is_ticket_requested() || self.awaits_second_poll {
+            return None;
+        }
+        let client = self.clients.current()?;
+        let presence = self.session.presence()?;
+        let placement = self.placement()?;
         Some(AgentView {
             uid: self.session.uid(),
-            predecessor: self.predecessor,
-            namespace: namespace.unwrap_or(own_namespace).into(),
-            claim_number: self.status.claim_number,
+            predecessor: self.uid_origin.predecessor(),
+            namespace: placement.namespace.unwrap_or(own_namespace).into(),
+            claim_number: self.status.claim_number(),
             record: self.session.record().clone(),
-            assignment,
+            assignment: placement.assignment,
             prerequisites: self.prerequisites_view(),
-            acceptance: self.acceptance(),
+            acceptance: self.admission.acceptance(),
             certificate: self.certificate_in_use(),
-            connection_settings: settings.filter(|_| !is_undetermined).map_or(without_settings, AgentSettings::view),
+            connection_settings: self.connection_settings_view(),
             assumed_connection_settings: self.session.delivered(OfferKind::ConnectionSettings),
-            issued_certificate: settings.map_or(IssuedCertificateView::NotIssued, |settings| settings.issued.clone()),
+            issued_certificate: self.issued_certificate_view(),
             connection: connection_view(client, presence),
-            effective_config: EffectiveConfigState::view(self.effective_config.as_deref(), fleet, reported),
-            reoffer_granted: reoffer.and_then(whole_seconds),
+            effective_config: self.effective_config_view(),
+            reoffer_granted: self.reoffer_granted(),
         })
+    }
+
+    /// Returns the assignment to show, and where. `None` if there is nothing to show yet.
+    fn placement(&self) -> Option<Placement<'_>> {
+        let in_fleet = self.placement_by_fleet()?;
+        let claimed_in = self.claimed_namespace();
+        if self.admission.is_ticket_refused() {
+            // The agent gets no new object, but an existing one must no longer show its previous fleet.
+            let assignment = AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects);
+            return Some(Placement { assignment, namespace: Some(claimed_in?) });
+        }
+        let namespace = in_fleet.namespace.or(claimed_in);
+        Some(match self.admission.acceptance() {
+            Acceptance::Admitted => Placement { assignment: in_fleet.assignment, namespace },
+            Acceptance::Pending => Placement { assignment: without_offer(in_fleet.assignment), namespace },
+            Acceptance::Denied | Acceptance::Revoked => {
+                // The object stays in its namespace.
+                let denied_in = self.object.as_ref().map(|object| &*object.namespace);
+                let assignment = AssignmentView::Unmatched(UnmatchedCause::AccessDenied);
+                Placement { assignment, namespace: denied_in.or(in_fleet.namespace) }
+            }
+        })
+    }
+
+    /// Returns the placement before the admission is considered.
+    fn placement_by_fleet(&self) -> Option<Placement<'_>> {
+        if let Some(assignment) = self.assignment.view_in_status() {
+            return Some(Placement { assignment, namespace: self.assignment.namespace_in_status() });
+        }
+        // The agent has an object, but has not sent its description to this process. A placeholder makes the writer
+        // read the object. The attributes in the object then determine the assignment.
+        let lacks_description = self.session.record().description.is_none();
+        if lacks_description && self.claimed_namespace().is_some() && !self.status.is_read() {
+            let assignment = AssignmentView::Unmatched(UnmatchedCause::DescriptionMissing);
+            return Some(Placement { assignment, namespace: None });
+        }
+        None
     }
 
     /// Returns the state of the prerequisites. While the assignment is about to change, the status keeps them.
@@ -59,42 +104,50 @@ impl AgentState {
         if self.assignment.deadline().is_some() {
             return PrerequisitesView::from_fn(|_| OfferConditionView::Undetermined);
         }
-        self.prerequisites.as_ref().map(|it| it.view.clone()).unwrap_or_default()
+        self.prerequisites.as_ref().map(|prerequisites| prerequisites.view().clone()).unwrap_or_default()
     }
 
     /// Returns the client certificate of the agent's connection, if it was issued to this agent.
     fn certificate_in_use(&self) -> Option<CertificateStatus> {
-        let (principal, since) = (self.principal()?, self.session.presence()?.since);
+        let principal = self.principal()?;
         let Proof::Certificate { serial, .. } = &principal.proof else { return None };
-        let not_after = principal.expires.filter(|_| principal.identity.issued_to() == Some(self.session.uid()))?;
+        if principal.identity.issued_to() != Some(self.session.uid()) {
+            return None;
+        }
         Some(CertificateStatus {
             serial: hex::encode(serial),
-            not_after: Time(not_after),
+            not_after: Time(principal.expires?),
             secret_ref: None,
-            in_use_since: Some(Time(since)),
+            in_use_since: Some(Time(self.session.presence()?.since)),
         })
     }
 
-    /// Returns the assignment to show, and the namespace of the agent's object, if it belongs to a certain one. If the
-    /// agent has an object but has not sent its description to this process, the assignment is a placeholder until the
-    /// writer has read the object. The attributes in the object then determine the assignment.
-    fn assignment_to_show(&self) -> Option<(AssignmentView, Option<&str>)> {
-        let claimed_in = self.claimed_namespace();
-        let is_unread = claimed_in.is_some() && !self.is_status_read && self.session.record().description.is_none();
-        let placeholder = is_unread.then_some((AssignmentView::Unmatched(UnmatchedCause::DescriptionMissing), None));
-        let (in_status, fleet) = self.assignment.in_status().or(placeholder)?;
-        Some(match self.acceptance() {
-            _ if matches!(self.approval, ApprovalWait::LimitReached) => {
-                (AssignmentView::Unmatched(UnmatchedCause::NoFleetSelects), Some(claimed_in?))
-            }
-            Acceptance::Admitted => (in_status, fleet.or(claimed_in)),
-            Acceptance::Pending => (without_offer(in_status), fleet.or(claimed_in)),
-            // The object stays in its namespace.
-            Acceptance::Denied | Acceptance::Revoked => {
-                let denied_in = self.object.as_ref().map(|object| &*object.namespace);
-                (AssignmentView::Unmatched(UnmatchedCause::AccessDenied), denied_in.or(fleet))
-            }
-        })
+    fn connection_settings_view(&self) -> ConnectionSettingsView {
+        if matches!(self.desired_connection_settings(), DesiredConnectionSettings::Undetermined) {
+            return ConnectionSettingsView::Undetermined;
+        }
+        self.connection_settings.as_deref().map_or(ConnectionSettingsView::Nothing, AgentSettings::view)
+    }
+
+    fn issued_certificate_view(&self) -> IssuedCertificateView {
+        match &self.connection_settings {
+            Some(settings) => settings.issued().clone(),
+            None => IssuedCertificateView::NotIssued,
+        }
+    }
+
+    fn effective_config_view(&self) -> EffectiveConfigView {
+        let fleet = self.admitting_fleet().map(AsRef::as_ref);
+        let reported = self.session.record().effective_config.as_deref();
+        EffectiveConfigState::view(self.effective_config.as_deref(), fleet, reported)
+    }
+
+    /// Returns the time of the latest request to offer again. The status grants it by showing it.
+    fn reoffer_granted(&self) -> Option<Timestamp> {
+        let requests = self.requests()?;
+        let latest = requests.reoffer_requested.max(requests.reoffer_granted)?;
+        // The status contains whole seconds.
+        Timestamp::from_second(latest.as_second()).ok()
     }
 }
 
@@ -109,13 +162,20 @@ fn without_offer(in_status: AssignmentView) -> AssignmentView {
 }
 
 fn connection_view(client: &AgentClient, presence: &Presence) -> ConnectionView {
-    let disconnected = |(since, cause)| LivenessView::Disconnected { since, cause };
+    let transport = match presence.channel {
+        Channel::WebSocket(_) => AgentTransport::WebSocket,
+        Channel::Http => AgentTransport::Http,
+    };
+    let liveness = match presence.end {
+        Some((since, cause)) => LivenessView::Disconnected { since, cause },
+        None => LivenessView::Connected,
+    };
     ConnectionView {
-        transport: presence.channel.socket().map_or(AgentTransport::Http, |_| AgentTransport::WebSocket),
+        transport,
         identity: client.principal.identity.clone(),
         pod: client.principal.pod().cloned(),
         remote_address: client.connection.remote,
         since: presence.since,
-        liveness: presence.end.map_or(LivenessView::Connected, disconnected),
+        liveness,
     }
 }

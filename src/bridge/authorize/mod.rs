@@ -52,7 +52,7 @@ pub enum AuthorizationError {
     NoAccess(DisconnectReason),
     /// The instance UID belongs to another agent, so the client must use a new one.
     UidTaken(UidConflict),
-    /// The client may not have another session.
+    /// The client may not have another agent.
     NoCapacity,
     /// The client has used up its share of the memory.
     OverBudget,
@@ -98,51 +98,97 @@ impl AuthorizationRequest<'_> {
 
     /// Checks whether the client may use the instance UID.
     fn check_uid(&self) -> Result<(), UidConflict> {
+        self.check_certificate_of_other_agent()?;
+        match InstanceUidHolder::of(self) {
+            Some(holder) => self.check_against(&holder),
+            None if self.is_own_certificate(&self.principal.identity) => Ok(()),
+            None if self.has_valid_certificate() => Err(UidConflict::CertificateInUse),
+            None => Ok(()),
+        }
+    }
+
+    /// A certificate is valid only for the agent to which it was issued (CSR-10), with three exceptions.
+    fn check_certificate_of_other_agent(&self) -> Result<(), UidConflict> {
         let identity = &self.principal.identity;
-        let is_own = identity.issued_to() == Some(self.uid);
-        if let Some(owner) = identity.issued_to().filter(|owner| *owner != self.uid)
-            && self.previous_uid != Some(owner)
-            && !is_gateway(identity, self.fleets)
-            && !is_renamed_elsewhere(identity, self.objects, self.owner, self.now)
-        {
-            return Err(UidConflict::IssuedTo(owner));
-        }
-        let holder = InstanceUidHolder::of(self);
-        if is_own && holder.as_ref().is_none_or(|holder| holder.accepts_certificate(identity, self.own_namespace)) {
+        let Some(owner) = identity.issued_to() else { return Ok(()) };
+        if owner == self.uid {
             return Ok(());
         }
-        let is_holder = holder.as_ref().is_some_and(|holder| holder.identity.as_ref() == Some(identity));
-        let holder_has_certificate = holder.as_ref().and_then(|it| it.identity.as_ref()?.issued_to()) == Some(self.uid);
+        // This replica has renamed the agent, which has no certificate for its new instance UID yet (CSR-11).
+        if self.previous_uid == Some(owner) {
+            return Ok(());
+        }
+        // Another replica has done so.
+        if is_renamed_elsewhere(identity, self.objects, self.owner, self.now) {
+            return Ok(());
+        }
+        // A gateway connects on behalf of other agents.
+        if is_gateway(identity, self.fleets) {
+            return Ok(());
+        }
+        Err(UidConflict::IssuedTo(owner))
+    }
+
+    /// Checks whether the client may use an instance UID that `holder` has used last. The first matching rule applies.
+    fn check_against(&self, holder: &InstanceUidHolder) -> Result<(), UidConflict> {
+        let identity = &self.principal.identity;
+        let is_holder = holder.identity.as_ref() == Some(identity);
+
+        // The agent's own certificate is the strongest proof, unless another namespace has issued it.
+        if self.is_own_certificate(identity) {
+            let is_accepted = is_holder || holder.accepts_certificate(identity, self.own_namespace);
+            if is_accepted {
+                return Ok(());
+            }
+        }
         // The supervisor keeps its certificate in memory, so it returns with its token when its container restarts.
-        if (is_holder || holder_has_certificate) && is_same_pod(self.principal, self.objects) {
+        let may_be_restart = is_holder || holder.used_own_certificate;
+        if may_be_restart && is_same_pod(self.principal, self.objects) {
             return Ok(());
         }
-        if self.has_valid_certificate() && !(is_holder && is_own) {
+        // Apart from that, no other credential replaces a valid certificate (AMB-28).
+        if self.has_valid_certificate() {
             return Err(UidConflict::CertificateInUse);
         }
         // Another pod of the account must not take over while the agent reconnects with its first certificate.
-        if is_holder && !is_own && self.objects.iter().any(|it| it.pod().is_some() && it.accepts_connection_settings())
-        {
+        if is_holder && self.is_bound_to_pod() {
             return Err(UidConflict::OtherIdentity);
         }
-        let client = EnrollingClient::from(self.principal);
-        if is_holder || holder.is_none_or(|holder| holder.can_be_reenrolled_by(client, self.fleets)) {
-            Ok(())
-        } else {
-            Err(UidConflict::OtherIdentity)
+        if is_holder {
+            return Ok(());
         }
+        if holder.can_be_reenrolled_by(self.principal.into(), self.fleets) {
+            return Ok(());
+        }
+        Err(UidConflict::OtherIdentity)
+    }
+
+    fn is_own_certificate(&self, identity: &Identity) -> bool {
+        identity.issued_to() == Some(self.uid)
+    }
+
+    /// Returns whether the agent runs in a known pod and can receive a certificate.
+    fn is_bound_to_pod(&self) -> bool {
+        self.objects.iter().any(|object| object.pod().is_some() && object.accepts_connection_settings())
+    }
+
+    /// Returns the objects whose status a replica has written. Any user can create the others.
+    fn claimed_objects(&self) -> impl Iterator<Item = &Arc<AgentSummary>> {
+        self.objects.iter().filter(|object| object.is_claimed())
     }
 
     /// Returns whether the agent uses its own certificate and that certificate is still valid.
     fn has_valid_certificate(&self) -> bool {
-        let is_written = self.objects.iter().any(|object| {
-            object.is_claimed()
-                && object.certificate.as_ref().is_some_and(|certificate| certificate.is_exclusive(self.now))
-        });
-        let is_live = self.current_principal.is_some_and(|live| {
-            live.identity.issued_to() == Some(self.uid) && live.expires.is_none_or(|expires| self.now < expires)
-        });
-        self.is_certificate_valid && (is_written || is_live)
+        if !self.is_certificate_valid {
+            return false;
+        }
+        let mut recorded = self.claimed_objects().filter_map(|object| object.certificate.as_ref());
+        if recorded.any(|certificate| certificate.is_exclusive(self.now)) {
+            return true;
+        }
+        // The object may not show the live connection yet.
+        let Some(live) = self.current_principal else { return false };
+        self.is_own_certificate(&live.identity) && live.expires.is_none_or(|expires| self.now < expires)
     }
 }
 
@@ -169,7 +215,8 @@ pub fn access_denial(
 /// Returns whether an agent of this fleet is admitted or must wait for approval. An approval in another namespace has
 /// no effect.
 pub fn acceptance(fleet: &FleetEntry, objects: &[Arc<AgentSummary>]) -> Acceptance {
-    let approves = |it: &Arc<AgentSummary>| it.access == Some(Access::Approved) && *it.namespace == *fleet.namespace;
+    let approves =
+        |object: &Arc<AgentSummary>| object.access == Some(Access::Approved) && *object.namespace == *fleet.namespace;
     match fleet.enrollment.approval {
         Approval::Automatic => Acceptance::Admitted,
         Approval::Manual if objects.iter().any(approves) => Acceptance::Admitted,
@@ -179,8 +226,9 @@ pub fn acceptance(fleet: &FleetEntry, objects: &[Arc<AgentSummary>]) -> Acceptan
 
 /// Returns whether the client has a token of the pod that the object with the latest claim names.
 pub fn is_same_pod(principal: &Principal, objects: &[Arc<AgentSummary>]) -> bool {
-    let latest = objects.iter().max_by_key(|object| object.claim_epoch());
-    principal.pod().is_some_and(|pod| latest.and_then(|object| object.pod()) == Some(pod))
+    let Some(pod) = principal.pod() else { return false };
+    let Some(latest) = objects.iter().max_by_key(|object| object.claim_epoch()) else { return false };
+    latest.pod() == Some(pod)
 }
 
 /// Returns whether this is the certificate of a gateway, which connects on behalf of other agents.
@@ -212,27 +260,32 @@ struct InstanceUidHolder {
     identity: Option<Identity>,
     /// The namespace of the agent's object. `None` if there is no object yet.
     object_namespace: Option<Arc<str>>,
-    /// Whether the client used the agent's own certificate and that certificate is no longer valid.
+    /// Whether the client used the agent's own certificate.
+    used_own_certificate: bool,
+    /// Whether it did so, and that certificate is no longer valid.
     has_invalid_certificate: bool,
 }
 
 impl InstanceUidHolder {
     /// Returns the live client. If there is none, returns the client in the object with the latest claim.
     fn of(request: &AuthorizationRequest<'_>) -> Option<Self> {
-        let claimed = request.objects.iter().filter(|object| object.is_claimed());
-        let object = claimed.max_by_key(|object| object.claim_epoch());
-        let (identity, expires) = if let Some(live) = request.current_principal {
-            (Some(live.identity.clone()), live.expires)
-        } else {
-            let certificate = object?.certificate.as_ref();
-            (Identity::parse(object?.identity.as_deref()?), certificate.map(|certificate| certificate.not_after))
+        let latest = request.claimed_objects().max_by_key(|object| object.claim_epoch());
+        let identity = match request.current_principal {
+            Some(live) => Some(live.identity.clone()),
+            None => Identity::parse(latest?.identity.as_deref()?),
         };
-        let is_own = identity.as_ref().and_then(Identity::issued_to) == Some(request.uid);
-        let is_invalid = !request.is_certificate_valid || expires.is_some_and(|expires| expires <= request.now);
+        let expires = match request.current_principal {
+            Some(live) => live.expires,
+            None => latest?.certificate.as_ref().map(|certificate| certificate.not_after),
+        };
+        let used_own_certificate = identity.as_ref().is_some_and(|identity| request.is_own_certificate(identity));
+        let is_expired = expires.is_some_and(|expires| expires <= request.now);
+        let is_invalid = is_expired || !request.is_certificate_valid;
         Some(Self {
             identity,
-            object_namespace: object.map(|object| Arc::clone(&object.namespace)),
-            has_invalid_certificate: is_invalid && is_own,
+            object_namespace: latest.map(|object| Arc::clone(&object.namespace)),
+            used_own_certificate,
+            has_invalid_certificate: used_own_certificate && is_invalid,
         })
     }
 
@@ -240,23 +293,26 @@ impl InstanceUidHolder {
     /// another namespace is not accepted, because the users there must not control this agent.
     fn accepts_certificate(&self, certificate: &Identity, own_namespace: &str) -> bool {
         let Identity::Certificate { namespace, .. } = certificate else { return false };
-        // A ServiceAccount can join fleets in other namespaces.
-        let is_bound = |identity: &&Identity| !matches!(identity, Identity::ServiceAccount { .. });
-        let before = self.identity.as_ref().filter(is_bound).and_then(Identity::namespace);
-        match &self.object_namespace {
-            Some(home) if **home != *own_namespace => **home == **namespace,
-            Some(_) | None => before.is_none_or(|before| before == namespace),
+        // An object in the operator's namespace belongs to no tenant.
+        if let Some(home) = &self.object_namespace
+            && **home != *own_namespace
+        {
+            return **home == **namespace;
+        }
+        match &self.identity {
+            // A ServiceAccount can join fleets in other namespaces.
+            None | Some(Identity::ServiceAccount { .. }) => true,
+            Some(identity) => identity.namespace().is_none_or(|before| before == namespace),
         }
     }
 
     /// Returns whether the agent's certificate is no longer valid and its fleet accepts this client, so that the agent
     /// can enroll again.
     fn can_be_reenrolled_by(&self, client: EnrollingClient<'_>, fleets: &FleetSnapshot) -> bool {
-        let Some(Identity::Certificate { namespace, fleet, .. }) =
-            self.identity.as_ref().filter(|_| self.has_invalid_certificate)
-        else {
+        if !self.has_invalid_certificate {
             return false;
-        };
+        }
+        let Some(Identity::Certificate { namespace, fleet, .. }) = &self.identity else { return false };
         match fleets.fleet(namespace, fleet) {
             Some(_) => fleets.fleet_admits(namespace, fleet, client),
             None => fleets.admits_in(namespace, client),

@@ -27,11 +27,20 @@ use crate::agents::status::view::{ConnectionSettingsView, IssuedCertificateView}
 /// The offer for one agent, and the state of the certificate in it.
 #[derive(Debug)]
 pub struct AgentSettings {
-    basis: (MemberConnectionSettings, Recipient, Acceptance),
+    /// The settings of the fleet that the offer is based on.
+    settings: MemberConnectionSettings,
+    agent: SettingsRecipient,
     offer: SettingsOffer,
-    pub issued: IssuedCertificateView,
+    issued: IssuedCertificateView,
     /// When the offer may change, for example because a certificate expires.
-    pub recheck_at: Option<Instant>,
+    recheck_at: Option<Instant>,
+}
+
+/// The properties of an agent that its settings depend on.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct SettingsRecipient {
+    pub recipient: Recipient,
+    pub acceptance: Acceptance,
 }
 
 impl AgentSettings {
@@ -39,31 +48,58 @@ impl AgentSettings {
     pub fn new(
         fleet: &FleetEntry,
         settings: &MemberConnectionSettings,
-        (recipient, acceptance): (Recipient, Acceptance),
+        agent: SettingsRecipient,
         account: &MemoryAccount,
         inputs: &AgentInputs<'_>,
     ) -> Self {
-        let (found, mut offer) = (inputs.certificate_to_offer(fleet), SettingsOffer::Nothing);
-        if acceptance == Acceptance::Admitted {
+        let mut new = Self {
+            settings: settings.clone(),
+            agent,
+            offer: SettingsOffer::Nothing,
+            issued: IssuedCertificateView::NotIssued,
+            recheck_at: None,
+        };
+        if agent.acceptance == Acceptance::Admitted {
+            let found = inputs.certificate_to_offer(fleet);
             let issued = found.as_ref().map(|(certificate, bundle)| (&**certificate, &**bundle));
-            offer = create_offer(settings, issued, recipient, |endpoint| inputs.authorities_of(endpoint))
-                .paid_by(account, inputs.shared_offers);
+            let offer = create_offer(settings, issued, agent.recipient, |endpoint| inputs.authorities_of(endpoint));
+            new.offer = offer.paid_by(account, inputs.shared_offers);
         }
-        let (mut issued, mut recheck_at) = (IssuedCertificateView::NotIssued, None);
         if settings.settings.issues_certificates() {
-            (issued, recheck_at) = (issued_view(fleet, recipient, inputs), next_certificate_change(fleet, inputs));
+            new.issued = issued_view(fleet, agent.recipient, inputs);
+            new.recheck_at = next_certificate_change(fleet, inputs);
         }
-        Self { basis: (settings.clone(), recipient, acceptance), offer, issued, recheck_at }
+        new
     }
 
     /// Returns whether [`Self::new`] got the same arguments, and no certificate has changed since.
-    pub fn is_current(&self, settings: &MemberConnectionSettings, agent: (Recipient, Acceptance), now: Now) -> bool {
-        let parts = |of: &MemberConnectionSettings| {
-            (Arc::as_ptr(&of.settings), of.credentials.as_ref().map(Arc::as_ptr), of.secrets)
-        };
-        let (previous, recipient, acceptance) = &self.basis;
-        let is_same = parts(previous) == parts(settings) && (*recipient, *acceptance) == agent;
-        is_same && self.recheck_at.is_none_or(|at| now.instant < at)
+    pub fn is_current(&self, settings: &MemberConnectionSettings, agent: SettingsRecipient, now: Now) -> bool {
+        if self.recheck_at.is_some_and(|at| at <= now.instant) {
+            return false;
+        }
+        // Settings and credentials are immutable, so a change results in a new allocation.
+        self.agent == agent
+            && Arc::ptr_eq(&self.settings.settings, &settings.settings)
+            && self.settings.credentials.as_ref().map(Arc::as_ptr) == settings.credentials.as_ref().map(Arc::as_ptr)
+            && self.settings.secrets == settings.secrets
+    }
+
+    /// Marks the offer as outdated, because a certificate or a CA may have changed.
+    pub fn invalidate(&mut self, now: Instant) {
+        self.recheck_at = Some(now);
+    }
+
+    pub fn recheck_at(&self) -> Option<Instant> {
+        self.recheck_at
+    }
+
+    pub fn issued(&self) -> &IssuedCertificateView {
+        &self.issued
+    }
+
+    /// Returns whether both result in the same status.
+    pub fn shows_same_as(&self, other: &Self) -> bool {
+        self.view() == other.view() && self.issued == other.issued
     }
 
     pub fn offer(&self) -> Option<Arc<EncodedOffer>> {
@@ -122,8 +158,11 @@ fn issued_view(fleet: &FleetEntry, recipient: Recipient, inputs: &AgentInputs<'_
     let ends = inputs
         .certificates_of(fleet)
         .filter_map(|certificate| Some(certificate.issued.as_ref()?.certificate.not_after));
-    let expired = ends.filter(|not_after| *not_after <= inputs.now.wall).max().map(IssuedCertificateView::Expired);
-    let accepts_settings = recipient.capabilities.has(Capability::AcceptsOpAmpConnectionSettings);
-    let pending = accepts_settings.then_some(IssuedCertificateView::Pending);
-    expired.or(pending).unwrap_or(IssuedCertificateView::NotIssued)
+    if let Some(expired_at) = ends.filter(|not_after| *not_after <= inputs.now.wall).max() {
+        return IssuedCertificateView::Expired(expired_at);
+    }
+    if recipient.capabilities.has(Capability::AcceptsOpAmpConnectionSettings) {
+        return IssuedCertificateView::Pending;
+    }
+    IssuedCertificateView::NotIssued
 }

@@ -62,13 +62,17 @@ pub fn create_offer(
     recipient: Recipient,
     authorities_of: impl FnOnce(&str) -> Option<String>,
 ) -> SettingsOffer {
-    let issued = issued.filter(|_| connection.settings.issues_certificates());
-    let issued = issued.map(|(certificate, bundle)| certificate_of(certificate, bundle));
+    let issued = match issued {
+        Some((certificate, bundle)) if connection.settings.issues_certificates() => {
+            Some(certificate_of(certificate, bundle))
+        }
+        Some(_) | None => None,
+    };
     offer_sections(connection, issued.as_ref(), recipient, authorities_of)
         .unwrap_or_else(|why| SettingsOffer::Withheld(why.to_string().into()))
 }
 
-/// Offers the sections that the agent accepts. An error is a text for the status.
+/// Offers the sections that the agent accepts. An error is a message for the status.
 fn offer_sections(
     connection: &MemberConnectionSettings,
     issued: Option<&Certificate>,

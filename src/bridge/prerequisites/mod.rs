@@ -20,6 +20,7 @@ use opamp_operator_core::{
     revisions::validation::collector_config::RequiredComponent,
 };
 
+use self::packages::PackagesDecision;
 use super::inputs::AgentInputs;
 use crate::agents::status::{
     conditions::offer_result,
@@ -31,16 +32,31 @@ use crate::agents::status::{
 pub struct OfferPrerequisites {
     /// The packages that the agent is offered now.
     packages: Option<Arc<EncodedOffer>>,
-    pub view: PrerequisitesView,
+    view: PrerequisitesView,
     /// Whether the packages did not fit into the memory.
-    pub is_over_budget: bool,
+    is_over_budget: bool,
 }
 
 impl OfferPrerequisites {
     /// Adds the prerequisites to an offer, and removes a configuration that must wait.
     pub fn apply_to(&self, offer: &mut Offer) {
         offer.packages.clone_from(&self.packages);
-        offer.remote_config.take_if(|_| self.view[OfferKind::RemoteConfig] != OfferConditionView::Nothing);
+        if self.view[OfferKind::RemoteConfig] != OfferConditionView::Nothing {
+            offer.remote_config = None;
+        }
+    }
+
+    /// Returns whether the agent has no packages and its configuration waits for nothing.
+    pub fn is_empty(&self) -> bool {
+        self.view == PrerequisitesView::default()
+    }
+
+    pub fn view(&self) -> &PrerequisitesView {
+        &self.view
+    }
+
+    pub fn is_over_budget(&self) -> bool {
+        self.is_over_budget
     }
 }
 
@@ -59,55 +75,109 @@ pub struct AssignedAgent<'a> {
     pub config: Option<OfferHash>,
 }
 
+/// The order in which an agent gets its configuration and its packages.
+enum Order {
+    /// The configuration needs nothing.
+    Together,
+    /// The configuration waits for this reason.
+    ConfigWaits(Obstacle),
+    /// The packages wait for the configuration, which may have to wait itself.
+    PackagesWait(Option<Obstacle>),
+}
+
+/// Why an offer is withheld.
+struct Obstacle {
+    reason: AgentReason,
+    message: String,
+}
+
+impl From<Obstacle> for OfferConditionView {
+    fn from(obstacle: Obstacle) -> Self {
+        Self::Known(obstacle.reason, obstacle.message)
+    }
+}
+
 impl AssignedAgent<'_> {
     /// Decides what the agent gets now.
     pub fn prerequisites(&self, inputs: &AgentInputs<'_>) -> OfferPrerequisites {
-        let (offer, mut packages) = self.packages(inputs);
-        let offer = offer
-            .map(|offer| inputs.shared_offers.share(offer, |bytes| self.account.reserve_in_transit(bytes)))
-            .transpose();
-        if let Err(error) = offer {
-            packages = OfferConditionView::Known(
-                AgentReason::InstallPending,
-                format!("the packages for this agent do not fit, because its credential has too many: {error}"),
-            );
+        let mut prerequisites = self.paid_packages(inputs);
+        match self.order(&prerequisites.view[OfferKind::Packages]) {
+            Order::Together => {}
+            Order::ConfigWaits(obstacle) => prerequisites.view[OfferKind::RemoteConfig] = obstacle.into(),
+            Order::PackagesWait(config_obstacle) => {
+                let message = "the agent gets the older packages after it has applied the older configuration";
+                prerequisites.packages = None;
+                prerequisites.view[OfferKind::Packages] =
+                    OfferConditionView::Known(AgentReason::WaitingForConfig, message.into());
+                if let Some(obstacle) = config_obstacle {
+                    prerequisites.view[OfferKind::RemoteConfig] = obstacle.into();
+                }
+            }
         }
-        let (is_over_budget, mut offer) = (offer.is_err(), offer.unwrap_or_default());
+        prerequisites
+    }
+
+    /// Returns the agent's packages, if its client can pay for their memory.
+    fn paid_packages(&self, inputs: &AgentInputs<'_>) -> OfferPrerequisites {
+        let PackagesDecision { offer, condition } = self.packages(inputs);
+        let mut prerequisites = OfferPrerequisites::default();
+        prerequisites.view[OfferKind::Packages] = condition;
+        let Some(offer) = offer else { return prerequisites };
+        match inputs.shared_offers.share(offer, |bytes| self.account.reserve_in_transit(bytes)) {
+            Ok(shared) => prerequisites.packages = Some(shared),
+            Err(error) => {
+                let message =
+                    format!("the packages for this agent do not fit, because its credential has too many: {error}");
+                prerequisites.view[OfferKind::Packages] =
+                    OfferConditionView::Known(AgentReason::InstallPending, message);
+                prerequisites.is_over_budget = true;
+            }
+        }
+        prerequisites
+    }
+
+    fn order(&self, packages: &OfferConditionView) -> Order {
+        let Some(config_result) = self.config_result() else { return Order::Together };
+        if config_result == AgentReason::Applied {
+            return Order::Together;
+        }
+        if !are_missing(packages) {
+            return self.missing_component().map_or(Order::Together, Order::ConfigWaits);
+        }
+        if self.is_rolling_back() && matches!(config_result, AgentReason::Pending | AgentReason::Applying) {
+            let obstacle = self.missing_component();
+            // If the newer executable cannot run the older files, the packages must not wait for them.
+            let cannot_run = obstacle.as_ref().is_some_and(|obstacle| obstacle.reason == AgentReason::ComponentMissing);
+            if !cannot_run {
+                return Order::PackagesWait(obstacle);
+            }
+        }
+        Order::ConfigWaits(Obstacle {
+            reason: AgentReason::WaitingForPackages,
+            message: "the agent gets the configuration after it has installed its packages".into(),
+        })
+    }
+
+    /// Returns what the agent has reported about its configuration. `None` if it gets none.
+    fn config_result(&self) -> Option<AgentReason> {
         let record = self.session.record();
-        let config = self.config.filter(|_| record.capabilities.has(Capability::AcceptsRemoteConfig));
-        let result = config.map(|hash| offer_result(record, hash.as_bytes()).0);
-        let is_needed = result.is_some_and(|result| result != AgentReason::Applied);
-        let lacks_packages = match &packages {
-            OfferConditionView::Nothing => false,
-            OfferConditionView::Undetermined => true,
-            OfferConditionView::Known(reason, _) => reason.verdict() == ConditionStatus::False,
-        };
-        let is_next = is_needed && (!lacks_packages || self.is_rolling_back());
-        let mut config = is_next.then(|| self.missing_component()).flatten();
-        // If the newer executable cannot run the older files, the packages must not wait for them.
-        let can_apply = matches!(result, Some(AgentReason::Pending | AgentReason::Applying))
-            && !matches!(config, Some((AgentReason::ComponentMissing, _)));
-        if lacks_packages && can_apply && self.is_rolling_back() {
-            let message = "the agent gets the older packages after it has applied the older configuration";
-            (offer, packages) = (None, OfferConditionView::Known(AgentReason::WaitingForConfig, message.into()));
-        } else if lacks_packages && is_needed {
-            let message = "the agent gets the configuration after it has installed its packages";
-            config = Some((AgentReason::WaitingForPackages, message.into()));
+        if !record.capabilities.has(Capability::AcceptsRemoteConfig) {
+            return None;
         }
-        let config = config.map(|(reason, message)| OfferConditionView::Known(reason, message)).unwrap_or_default();
-        let view =
-            PrerequisitesView::default().with(OfferKind::RemoteConfig, config).with(OfferKind::Packages, packages);
-        OfferPrerequisites { packages: offer, view, is_over_budget }
+        let (reason, _message) = offer_result(record, self.config?.as_bytes());
+        Some(reason)
     }
 
     /// Returns whether the agent comes from a newer revision. Once the status shows the older revision, the reason
     /// `WaitingForConfig` preserves this for all replicas.
     fn is_rolling_back(&self) -> bool {
-        let (Some(from), to) = (self.revision_in_status(), self.short_hash()) else { return false };
-        let is_waiting = self
-            .object
-            .is_some_and(|object| object.prerequisites[OfferKind::Packages] == Some(AgentReason::WaitingForConfig));
-        if from == to { is_waiting } else { self.fleet.is_rollback(from, &to) }
+        let Some(from) = self.revision_in_status() else { return false };
+        let to = self.short_hash();
+        if from != to {
+            return self.fleet.is_rollback(from, &to);
+        }
+        self.object
+            .is_some_and(|object| object.prerequisites[OfferKind::Packages] == Some(AgentReason::WaitingForConfig))
     }
 
     fn revision_in_status(&self) -> Option<&str> {
@@ -119,19 +189,30 @@ impl AssignedAgent<'_> {
     }
 
     /// Returns why the configuration must wait, if the agent lacks one of its components or may do so.
-    fn missing_component(&self) -> Option<(AgentReason, String)> {
+    fn missing_component(&self) -> Option<Obstacle> {
         let record = self.session.record();
-        let reports = record.capabilities.has(Capability::ReportsAvailableComponents);
-        let available = record.available_components.as_ref().filter(|_| reports)?;
-        let required = self.components;
-        if !required.is_empty() && self.session.expects_components() {
-            return Some((AgentReason::Pending, "the agent has not reported its components yet".into()));
+        if self.components.is_empty() || !record.capabilities.has(Capability::ReportsAvailableComponents) {
+            return None;
+        }
+        let available = record.available_components.as_ref()?;
+        if self.session.expects_components() {
+            let message = "the agent has not reported its components yet".into();
+            return Some(Obstacle { reason: AgentReason::Pending, message });
         }
         let names = available.names.as_ref()?;
-        let missing = required.iter().find(|component| component.is_missing_from(names))?.describe();
+        let missing = self.components.iter().find(|component| component.is_missing_from(names))?.describe();
         let build: Vec<_> =
             ["service.name", "service.version"].iter().filter_map(|key| self.attributes.get(key)).collect();
         let message = format!("{missing} is not built into this collector ({})", build.join(" "));
-        Some((AgentReason::ComponentMissing, self.fleet.redact(&message).into_owned()))
+        Some(Obstacle { reason: AgentReason::ComponentMissing, message: self.fleet.redact(&message).into_owned() })
+    }
+}
+
+/// Returns whether the agent lacks its packages, or may do so.
+fn are_missing(packages: &OfferConditionView) -> bool {
+    match packages {
+        OfferConditionView::Nothing => false,
+        OfferConditionView::Undetermined => true,
+        OfferConditionView::Known(reason, _) => reason.verdict() == ConditionStatus::False,
     }
 }

@@ -16,47 +16,71 @@ use crate::{
     bridge::inputs::AgentInputs,
 };
 
+/// The packages that an agent gets now, and what its status says about them.
+pub struct PackagesDecision {
+    pub offer: Option<EncodedOffer>,
+    pub condition: OfferConditionView,
+}
+
+impl PackagesDecision {
+    fn withheld(reason: AgentReason, message: String) -> Self {
+        Self { offer: None, condition: OfferConditionView::Known(reason, message) }
+    }
+}
+
 impl AssignedAgent<'_> {
-    pub(super) fn packages(&self, inputs: &AgentInputs<'_>) -> (Option<EncodedOffer>, OfferConditionView) {
-        let record = self.session.record();
-        let may_send_secrets = inputs.fleets.policy().secrets == SecretContent::Offered;
-        let credentials = self.fleet.credentials.as_deref().filter(|_| may_send_secrets);
-        let packages = &self.revision.without_files().packages;
-        let (offer, (reason, message)) = match package_set(packages, self.attributes, credentials) {
-            Ok(None) => return (None, OfferConditionView::Nothing),
-            _ if !record.capabilities.has(Capability::AcceptsPackages) => {
-                (None, (AgentReason::PackagesUnsupported, "the agent does not accept packages".into()))
-            }
-            Err(error @ PackagesError::NoArtifact(_)) => (None, (AgentReason::NoArtifact, error.to_string())),
-            Err(error @ (PackagesError::Header(..) | PackagesError::TooLarge(..))) => {
-                (None, (AgentReason::InstallPending, error.to_string()))
-            }
-            Ok(Some(set)) if !record.capabilities.has(Capability::ReportsPackageStatuses) => {
-                (Some(set.offer), (AgentReason::PackagesUnsupported, "the agent does not report the result".into()))
-            }
-            Ok(Some(_))
-                if record.details.packages.is_none() && self.revision_in_status() == Some(&self.short_hash()) =>
-            {
-                return (None, OfferConditionView::Undetermined);
-            }
-            Ok(Some(set)) => {
-                let attempt = self.fleet.attempt_of(&self.short_hash()).map(|attempt| attempt.started_at);
-                let condition = packages_installed(&set, record, attempt);
-                (self.may_offer(&set).then_some(set.offer), condition)
-            }
+    pub(super) fn packages(&self, inputs: &AgentInputs<'_>) -> PackagesDecision {
+        let credentials = match inputs.fleets.policy().secrets {
+            SecretContent::Offered => self.fleet.credentials.as_deref(),
+            SecretContent::Withheld => None,
         };
-        (offer, OfferConditionView::Known(reason, message))
+        let packages = &self.revision.without_files().packages;
+        let Some(set) = package_set(packages, self.attributes, credentials).transpose() else {
+            return PackagesDecision { offer: None, condition: OfferConditionView::Nothing };
+        };
+        if !self.session.record().capabilities.has(Capability::AcceptsPackages) {
+            let message = "the agent does not accept packages".into();
+            return PackagesDecision::withheld(AgentReason::PackagesUnsupported, message);
+        }
+        match set {
+            Ok(set) => self.decide_about(set),
+            Err(error @ PackagesError::NoArtifact(_)) => {
+                PackagesDecision::withheld(AgentReason::NoArtifact, error.to_string())
+            }
+            Err(error @ (PackagesError::Header(..) | PackagesError::TooLarge(..))) => {
+                PackagesDecision::withheld(AgentReason::InstallPending, error.to_string())
+            }
+        }
     }
 
-    /// Returns false until the agent has reported its packages, because the set may have failed before this process
-    /// started. Also returns false if a failed upgrade has left the agent with this set: opamp-go would not answer.
+    /// Decides about the packages of an agent that accepts them.
+    fn decide_about(&self, set: PackageSet) -> PackagesDecision {
+        let record = self.session.record();
+        if !record.capabilities.has(Capability::ReportsPackageStatuses) {
+            let message = "the agent does not report the result".into();
+            let condition = OfferConditionView::Known(AgentReason::PackagesUnsupported, message);
+            return PackagesDecision { offer: Some(set.offer), condition };
+        }
+        // The status keeps what the agent has reported to an earlier process about this revision.
+        let revision = self.short_hash();
+        if record.details.packages.is_none() && self.revision_in_status() == Some(&revision) {
+            return PackagesDecision { offer: None, condition: OfferConditionView::Undetermined };
+        }
+        let attempt_started_at = self.fleet.attempt_of(&revision).map(|attempt| attempt.started_at);
+        let (reason, message) = packages_installed(&set, record, attempt_started_at);
+        if !self.may_offer(&set) {
+            return PackagesDecision::withheld(reason, message);
+        }
+        PackagesDecision { offer: Some(set.offer), condition: OfferConditionView::Known(reason, message) }
+    }
+
     fn may_offer(&self, set: &PackageSet) -> bool {
         let record = self.session.record();
-        let state = record.offers[OfferKind::Packages].report.as_ref().map(|report| report.state);
-        record
-            .details
-            .packages
-            .as_ref()
-            .is_some_and(|reports| state != Some(OfferState::Failed) || !set.is_installed(reports))
+        // Wait for the agent's report, because the set may have failed before this process started.
+        let Some(packages) = &record.details.packages else { return false };
+        // If a failed upgrade has left the agent with this set, opamp-go would not answer the offer.
+        let report = record.offers[OfferKind::Packages].report.as_ref();
+        let has_failed = report.is_some_and(|report| report.state == OfferState::Failed);
+        !has_failed || !set.is_installed(packages)
     }
 }

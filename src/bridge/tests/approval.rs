@@ -124,7 +124,7 @@ async fn agents_above_the_pending_approval_limit_are_rejected() {
     replica.settled().await;
     assert_eq!(replica.server.list().len(), 450);
     assert_eq!(replica.bridge.metrics.pending_refused.get(), 150);
-    assert_eq!(replica.bridge.sessions.uids().len(), 450, "nothing is kept of the others");
+    assert_eq!(replica.bridge.agents.uids().len(), 450, "nothing is kept of the others");
     let (socket, agent, _) = &mut all[599];
     assert!(unavailable(&socket.send_one(&agent.report())).is_some_and(|seconds| seconds >= 30));
     let (socket, agent, _) = &mut all[0];
@@ -162,5 +162,5 @@ async fn sessions_above_the_approval_limit_are_dropped_after_a_disconnect() {
         socket.close();
     }
     advance(Duration::from_secs(900)).await;
-    assert_eq!((replica.server.list().len(), replica.bridge.sessions.uids().len()), (450, 0));
+    assert_eq!((replica.server.list().len(), replica.bridge.agents.uids().len()), (450, 0));
 }

@@ -63,7 +63,7 @@ async fn agents_share_equal_names_but_cannot_change_those_of_others() {
     let [_, first, second] = ["forged", "debug", "debug"].map(|name| {
         let (socket, mut agent) = connect(&replica);
         assert_eq!(offered(&socket.send_one(&with_exporter(&mut agent, name))).is_some(), name == "debug");
-        let record = replica.bridge.sessions.inspect(agent.uid, |state| state.session.record().clone());
+        let record = replica.bridge.agents.inspect(agent.uid, |state| state.session.record().clone());
         record.unwrap().available_components.unwrap().names.unwrap()
     });
     assert!(Arc::ptr_eq(&first, &second));

@@ -2,7 +2,11 @@
 
 use std::{sync::Arc, thread, time::Duration};
 
-use opamp::{InstanceUid, messages::RemoteConfigStatuses as State, session::ConnectionId};
+use opamp::{
+    InstanceUid,
+    messages::RemoteConfigStatuses as State,
+    session::{Channel, ConnectionId},
+};
 use opamp_operator_api::condition::ConditionType;
 use opamp_server::{Agents as _, Connection, ConnectionTransport, Protection, now};
 use prost::Message as _;
@@ -67,7 +71,7 @@ fn disturb(bridge: &Bridge, uids: &[InstanceUid], number: u64) {
             let _ = bridge.view(uid);
             bridge.status_finished(uid, round);
             bridge.parts.writer.mark_changed(*uid, Urgency::Other);
-            bridge.sessions.drop_if(*uid, |state| state.may_be_dropped(Duration::ZERO, &bridge.settings.owner, now()));
+            bridge.agents.drop_if(*uid, |state| state.may_be_dropped(Duration::ZERO, &bridge.settings.owner, now()));
         }
         bridge.connection_closed(&connection, now());
     }
@@ -89,8 +93,34 @@ async fn concurrent_messages_and_changes_lose_no_session_and_never_deadlock() {
             thread::sleep(Duration::from_millis(5));
         }
     });
-    let left = i64::try_from(replica.bridge.sessions.uids().len()).expect("few");
+    let left = i64::try_from(replica.bridge.agents.uids().len()).expect("few");
     assert_eq!(replica.bridge.metrics.sessions.get(), left);
     let (socket, mut agent) = (replica.open(), Agent::new());
     assert!(agent.join(&socket).is_some(), "the bridge still works");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn index_lists_an_agent_that_returns_while_it_is_being_disconnected() {
+    let replica = Replica::alone(vec![fleet("telemetry", "edge").giving("first")]);
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    let (bridge, uid, id) = (&replica.bridge, agent.uid, socket.connection.id);
+    let check_index = || {
+        bridge.agents.inspect(uid, |state| {
+            if state.session.uses_channel(Channel::WebSocket(id)) {
+                assert_eq!(bridge.connections.agents(id), [uid]);
+            }
+        })
+    };
+    thread::scope(|scope| {
+        let returning = scope.spawn(|| {
+            for _ in 0..2_000 {
+                socket.send_message(&agent.report());
+                check_index();
+            }
+        });
+        while !returning.is_finished() {
+            bridge.update(uid, |update| update.leave_superseded_socket(id));
+            check_index();
+        }
+    });
 }

@@ -7,6 +7,7 @@ use opamp_operator_api::condition::ConditionType;
 
 use super::{
     bench::{Agent, Replica, WRITE_DELAY, advance, asks_for_all, fleet, new_uid, offered},
+    credentials::{edge, issued_to, next_year, token},
     fleets::FleetBuilder as _,
 };
 
@@ -134,4 +135,26 @@ async fn polling_agent_is_disconnected_after_five_minutes_of_silence() {
     advance(Duration::from_secs(301)).await;
     replica.settled().await;
     assert_eq!(replica.condition(agent.uid, ConditionType::Connected), "False, HeartbeatMissing");
+}
+
+#[tokio::test(start_paused = true)]
+async fn superseded_sender_does_not_take_over_on_its_closed_websocket() {
+    // AMB-14, AMB-28
+    let replica = Replica::alone(vec![edge()]);
+    let mut agent = Agent::new();
+    let [first, waiting, third] = [(); 3].map(|()| replica.open_by(&token()));
+    for socket in [&first, &waiting, &third] {
+        socket.send_one(&agent.report());
+    }
+    // The certificate replaces `first`, and then `third`, which has taken over.
+    let own = replica.open_by(&issued_to(agent.uid, 1, next_year()));
+    own.send_one(&agent.report());
+    own.send_one(&agent.report());
+    waiting.send_message(&agent.report());
+    assert!(waiting.is_closed());
+    for socket in [first, waiting, third, own] {
+        socket.close();
+    }
+    replica.settled().await;
+    assert_eq!(replica.condition(agent.uid, ConditionType::Connected), "False, ConnectionClosed");
 }

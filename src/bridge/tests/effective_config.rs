@@ -121,8 +121,7 @@ impl Bench {
 
     /// Reports the result for the waiting text. Returns the name of its Secret.
     fn is_concluded(&self, not_stored: Option<NotStored>) -> Arc<str> {
-        let secret =
-            self.bridge.sessions.inspect(self.uid, |state| state.effective_config.as_ref()?.secret()).flatten();
+        let secret = self.bridge.agents.inspect(self.uid, |state| state.effective_config.as_ref()?.secret()).flatten();
         let secret = secret.expect("a Secret");
         self.bridge.storage_finished(EffectiveConfigStorageResult {
             agent: self.uid,
@@ -205,7 +204,7 @@ fn heartbeats_take_the_fast_path_unless_the_text_is_missing() {
     // The limit for texts in a row is 5.
     for number in 0..6 {
         bench.says(Some(&format!("number: {number}")));
-        let is_set = bench.bridge.sessions.inspect(bench.uid, |state| state.fast_path_until.is_some());
+        let is_set = bench.bridge.agents.inspect(bench.uid, |state| state.is_fast_path_open(now().instant));
         is_fast.push(is_set.expect("a session"));
     }
     assert_eq!(is_fast[4..], [true, false]);

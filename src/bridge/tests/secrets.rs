@@ -63,7 +63,7 @@ async fn connection_settings_errors_are_redacted() {
     socket.send_one(&error_text);
     let kept = replica
         .bridge
-        .sessions
+        .agents
         .inspect(agent.uid, |state| state.session.record().offers[OfferKind::ConnectionSettings].report.clone());
     assert_eq!(kept.flatten().expect("a status").error, "bad token [redacted]");
 }

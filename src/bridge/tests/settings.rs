@@ -171,7 +171,7 @@ async fn applied_settings_are_not_offered_again_after_a_restart() {
         socket.send_one(&next);
     }
     replica.settled().await;
-    let offer = |agent: &Agent| replica.bridge.sessions.inspect(agent.uid, |state| state.offer().connection_settings);
+    let offer = |agent: &Agent| replica.bridge.agents.inspect(agent.uid, |state| state.offer().connection_settings);
     let (one, other) = (offer(&agent).flatten().expect("an offer"), offer(&away).flatten().expect("an offer"));
     assert!(Arc::ptr_eq(&one, &other), "it is kept once");
     assert!(shown(&replica, &mute).offered.is_some_and(|hash| hash.len() == 64), "it is presumed to have them");
@@ -439,7 +439,7 @@ async fn unchanged_settings_offer_is_created_once() {
     let (hash, _) = settings(&socket.send_one(&agent.report())).expect("settings");
     socket.send_one(&about(&mut agent, &hash, State::Applied, ""));
     replica.settled().await;
-    let offer = || replica.bridge.sessions.inspect(agent.uid, |state| state.offer().connection_settings).flatten();
+    let offer = || replica.bridge.agents.inspect(agent.uid, |state| state.offer().connection_settings).flatten();
     let first = offer().expect("an offer");
     replica.requests();
     let mut again = agent.clone();

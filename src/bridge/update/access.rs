@@ -1,38 +1,30 @@
-//! Access control: admits clients, disconnects agents that lose their access, and audits both.
+//! Access control: admits clients, and disconnects agents that lose their access.
 
-use std::{
-    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
-    mem,
-    sync::Arc,
-};
+use std::sync::Arc;
 
-use opamp::session::{Channel, Session};
-use opamp_operator_api::{enrollment::Approval, identity::Identity};
-use opamp_operator_core::{
-    agent_summary::{Acceptance, AgentSummary},
-    fleets::FleetEntry,
-};
+use opamp::session::{Channel, ConnectionId, Session};
+use opamp_operator_api::identity::Identity;
+use opamp_operator_core::agent_summary::{Acceptance, AccessDenial, AgentSummary};
 use opamp_server::CloseReason;
 
 use super::AgentUpdate;
 use crate::{
     agents::writer::queue::Urgency,
     authentication::{
-        audit::{AccessDecision, AccessOutcome},
+        audit::AccessOutcome,
         principal::{Principal, Proof},
     },
     bridge::{
         actions::AgentAction,
-        agent_state::PreviousUid,
         authorize::{
-            AuthorizationError, AuthorizationRequest, PREVIOUS_CERTIFICATE_GRACE, UidConflict, access_denial,
-            is_gateway, is_renamed_elsewhere, is_same_pod,
+            AuthorizationError, AuthorizationRequest, UidConflict, acceptance, access_denial, is_gateway,
+            is_renamed_elsewhere,
         },
         client::AgentClient,
         connections::{AgentRegistration, Detachment},
         disconnect::DisconnectReason,
         inputs::AgentInputs,
-        pending_approvals::ApprovalWait,
+        metrics::CountedEvent,
         status_owner::is_written_by,
     },
 };
@@ -43,16 +35,16 @@ impl AgentUpdate<'_> {
         if self.state.is_authorized(client, self.now) {
             return Ok(());
         }
-        self.state.previous_uid.take_if(|previous| previous.until.is_some_and(|until| until <= self.now.instant));
+        self.state.uid_origin.forget_expired(self.now.instant);
         match self.authorize(&client.principal, self.current_principal(), &self.inputs.objects) {
+            Ok(()) => {}
             // The fleet may be in the middle of a replacement. If not, `enforce_admission` disconnects the agent.
             Err(AuthorizationError::NoAccess(DisconnectReason::NotAdmitted))
                 if registration == AgentRegistration::AlreadyPresent => {}
-            decision => decision?,
+            Err(error) => return Err(error),
         }
-        self.state.denial = None;
-        self.restore_previous_uid(&client.principal.identity);
-        self.record_predecessor(&client.principal.identity);
+        self.record_denial(None);
+        self.record_uid_origin(&client.principal.identity);
         self.replace_older_connection(client);
         Ok(())
     }
@@ -60,91 +52,133 @@ impl AgentUpdate<'_> {
     /// Returns the principal that connects for the agent, or did so last if its object may not show it yet. `None` if
     /// the agent's object determines the identity.
     pub(super) fn current_principal(&self) -> Option<&Arc<Principal>> {
-        self.state.principal().filter(|_| self.state.status.is_ours())
+        if self.state.status.is_ours() { self.state.principal() } else { None }
+    }
+
+    /// Returns the identity in the agent's object.
+    pub(super) fn recorded_identity(&self) -> Option<Identity> {
+        Identity::parse(self.state.object.as_ref()?.identity.as_deref()?)
+    }
+
+    /// Returns whether this is a certificate that was issued to this agent.
+    pub(super) fn is_own_certificate(&self, identity: &Identity) -> bool {
+        identity.issued_to() == Some(self.uid)
     }
 
     /// Returns whether the agent last connected with its own certificate, at any replica.
     pub(super) fn last_used_own_certificate(&self) -> bool {
-        let recorded = || Identity::parse(self.state.object.as_ref()?.identity.as_deref()?)?.issued_to();
-        self.current_principal().map_or_else(recorded, |principal| principal.identity.issued_to()) == Some(self.uid)
+        match self.current_principal() {
+            Some(principal) => self.is_own_certificate(&principal.identity),
+            None => self.recorded_identity().is_some_and(|identity| self.is_own_certificate(&identity)),
+        }
     }
 
+    /// Decides whether `principal` may use the instance UID, which `current` uses so far.
     pub(super) fn authorize(
         &self,
         principal: &Arc<Principal>,
         current: Option<&Arc<Principal>>,
         objects: &[Arc<AgentSummary>],
     ) -> Result<(), AuthorizationError> {
-        let inputs = self.inputs;
-        if inputs.invalid_principals.contains(principal) {
-            return Err(AuthorizationError::NoAccess(DisconnectReason::CredentialInvalid));
-        }
-        if self.is_certificate_denied(principal) {
-            return Err(AuthorizationError::NoAccess(DisconnectReason::CertificateDenied));
-        }
-        let mut principals = [principal].into_iter().chain(current);
-        let is_certificate_valid = match principals.find(|it| it.identity.issued_to() == Some(self.uid)) {
-            Some(own) => !inputs.invalid_principals.contains(own),
-            None => !objects.iter().any(|object| object.is_claimed() && inputs.is_certificate_revoked(object)),
-        };
+        self.check_credential(principal).map_err(AuthorizationError::NoAccess)?;
         let request = AuthorizationRequest {
             uid: self.uid,
             principal,
             objects,
             current_principal: current.map(AsRef::as_ref),
-            is_certificate_valid,
-            previous_uid: self.state.previous_uid.as_ref().map(|previous| previous.uid),
-            owner: &inputs.settings.owner,
-            own_namespace: &inputs.settings.own_namespace,
-            fleets: &inputs.fleets,
+            is_certificate_valid: self.is_own_certificate_valid(principal, current, objects),
+            previous_uid: self.state.uid_origin.previous_uid(),
+            owner: &self.inputs.settings.owner,
+            own_namespace: &self.inputs.settings.own_namespace,
+            fleets: &self.inputs.fleets,
             now: self.now.wall,
         };
         request.decide()
     }
 
-    /// Returns whether the principal uses the certificate of another agent that is denied or revoked.
-    fn is_certificate_denied(&self, principal: &Principal) -> bool {
-        let Identity::Certificate { namespace, uid, .. } = &principal.identity else { return false };
-        // Users of other namespaces must not control this certificate.
-        let applies = |object: &AgentSummary| {
-            *object.namespace == **namespace || *object.namespace == *self.inputs.settings.own_namespace
-        };
-        self.inputs.certificate_holders.iter().any(|object| object.uid == *uid && object.is_denied() && applies(object))
+    fn check_credential(&self, principal: &Arc<Principal>) -> Result<(), DisconnectReason> {
+        if !self.inputs.is_valid(principal) {
+            return Err(DisconnectReason::CredentialInvalid);
+        }
+        if self.inputs.is_certificate_denied(principal) {
+            return Err(DisconnectReason::CertificateDenied);
+        }
+        Ok(())
     }
 
-    /// Stores the previous instance UID of an agent that another replica has renamed, and that still uses the
-    /// certificate for the previous one (CSR-11). The agent's object proves this only until this replica writes the
-    /// status.
-    fn restore_previous_uid(&mut self, identity: &Identity) {
-        if let Some(uid) = identity.issued_to().filter(|owner| *owner != self.uid)
-            && !is_gateway(identity, &self.inputs.fleets)
-            && is_renamed_elsewhere(identity, &self.inputs.objects, &self.inputs.settings.owner, self.now.wall)
+    /// Returns whether the agent's own certificate is still valid. A client that shows it is better evidence than the
+    /// agent's objects.
+    fn is_own_certificate_valid(
+        &self,
+        principal: &Arc<Principal>,
+        current: Option<&Arc<Principal>>,
+        objects: &[Arc<AgentSummary>],
+    ) -> bool {
+        if self.is_own_certificate(&principal.identity) {
+            return self.inputs.is_valid(principal);
+        }
+        if let Some(current) = current
+            && self.is_own_certificate(&current.identity)
         {
-            let until = Some(self.now.instant + PREVIOUS_CERTIFICATE_GRACE);
-            self.state.previous_uid = Some(Box::new(PreviousUid { uid, until }));
+            return self.inputs.is_valid(current);
+        }
+        let mut claimed = objects.iter().filter(|object| object.is_claimed());
+        !claimed.any(|object| self.inputs.is_certificate_revoked(object))
+    }
+
+    /// Records whether a user has denied or revoked the agent.
+    fn record_denial(&mut self, denial: Option<AccessDenial>) {
+        if self.state.admission.denial() == denial {
+            return;
+        }
+        if let Some(denial) = denial {
+            self.state.admission.deny(denial);
+        } else {
+            let in_fleet = self.acceptance_in_fleet();
+            self.state.admission.lift_denial(in_fleet);
+        }
+        self.write(Urgency::Configuration);
+    }
+
+    /// Returns whether the agent's fleet admits it or requires an approval. Without a fleet, there is nothing to approve.
+    pub(super) fn acceptance_in_fleet(&self) -> Acceptance {
+        match self.state.fleet() {
+            Some(fleet) => acceptance(fleet, &self.inputs.objects),
+            None => Acceptance::Admitted,
         }
     }
 
-    /// Records whose certificate has begun to use this instance UID. The agents behind a gateway do not descend from it.
-    fn record_predecessor(&mut self, identity: &Identity) {
-        let is_new = self.state.object.as_ref().is_none_or(|object| !object.is_claimed());
-        if let Some(holder) = identity.issued_to()
-            && is_new
-            && holder != self.uid
-            && !is_gateway(identity, &self.inputs.fleets)
-        {
-            self.state.predecessor = Some(holder);
+    /// Records where the instance UID comes from, if the client uses the certificate for another one.
+    fn record_uid_origin(&mut self, identity: &Identity) {
+        let Some(holder) = identity.issued_to() else { return };
+        if holder == self.uid {
+            return;
+        }
+        // The agents behind a gateway do not descend from it.
+        if is_gateway(identity, &self.inputs.fleets) {
+            return;
+        }
+        // The agent's object proves this only until this replica writes the status (CSR-11).
+        if is_renamed_elsewhere(identity, &self.inputs.objects, &self.inputs.settings.owner, self.now.wall) {
+            self.state.uid_origin.record_renaming_elsewhere(holder, self.now.instant);
+        }
+        // A claimed object already names its predecessor.
+        if self.state.claimed_namespace().is_none() {
+            self.state.uid_origin.set_predecessor(Some(holder));
         }
     }
 
     /// Disconnects the agent from its older WebSocket, even if that is alive, when the agent connects with newer
     /// credentials. If the agent polled before, the session does not wait for another poll.
     fn replace_older_connection(&mut self, client: &AgentClient) {
-        match self.state.session.channel().filter(|_| self.is_replaced_by(&client.principal)) {
+        if !self.is_replaced_by(&client.principal) {
+            return;
+        }
+        match self.state.session.channel() {
             Some(Channel::Http) => self.state.session.expect_reconnect(),
             Some(Channel::WebSocket(older)) if older != client.connection.id => {
                 self.socket_closed(older);
-                self.act(AgentAction::Detach(older, Detachment::Close(CloseReason::Superseded, None)));
+                self.detach(older, Detachment::Close { reason: CloseReason::Superseded, notice: None });
             }
             Some(Channel::WebSocket(_)) | None => {}
         }
@@ -153,121 +187,89 @@ impl AgentUpdate<'_> {
     /// Returns whether these credentials replace the current ones. An agent reconnects as soon as it has newer
     /// credentials, and can then no longer use the older ones (AMB-28).
     fn is_replaced_by(&self, newer: &Principal) -> bool {
-        let (Some(older), Some(serial)) = (self.state.principal(), self.own_serial(newer)) else { return false };
-        self.own_serial(older).is_none_or(|previous| previous != serial && older.expires < newer.expires)
+        let Some(older) = self.state.principal() else { return false };
+        let Some(newer_serial) = self.own_serial(newer) else { return false };
+        // The agent's own certificate replaces every other kind of credential.
+        let Some(older_serial) = self.own_serial(older) else { return true };
+        older_serial != newer_serial && older.expires < newer.expires
     }
 
     /// Returns the serial number of the principal's certificate, if it was issued to this agent.
     fn own_serial<'p>(&self, principal: &'p Principal) -> Option<&'p [u8]> {
         let Proof::Certificate { serial, .. } = &principal.proof else { return None };
-        (principal.identity.issued_to() == Some(self.uid)).then_some(serial)
+        self.is_own_certificate(&principal.identity).then_some(serial)
     }
 
     /// Returns whether the agent uses newer credentials at another replica, according to this object.
     pub(super) fn is_replaced_elsewhere(&self, object: &AgentSummary) -> bool {
-        let (Some(used), Some(local)) = (&object.certificate, self.state.session.presence()) else { return false };
-        let own = self.state.principal().and_then(|principal| self.own_serial(principal));
-        !is_written_by(object, &self.inputs.settings.owner)
-            && own.is_none_or(|own| *hex::encode(own) != *used.serial)
-            && used.in_use_since.is_some_and(|since| since.as_second() >= local.since.as_second())
+        if is_written_by(object, &self.inputs.settings.owner) {
+            return false;
+        }
+        let Some(remote) = &object.certificate else { return false };
+        let Some(remote_since) = remote.in_use_since else { return false };
+        let Some(local) = self.state.session.presence() else { return false };
+        let local_serial = self.state.principal().and_then(|principal| self.own_serial(principal));
+        if local_serial.is_some_and(|serial| *hex::encode(serial) == *remote.serial) {
+            return false;
+        }
+        // The status contains whole seconds.
+        remote_since.as_second() >= local.since.as_second()
     }
 
     /// Disconnects an agent. Closes its WebSocket if that carries no other agent. On a shared WebSocket, only tells the
     /// agent (AMB-15). Over HTTP, the agent's next request is refused.
-    pub fn disconnect(&mut self, reason: DisconnectReason) {
+    pub(super) fn disconnect(&mut self, reason: DisconnectReason) {
         let Some(channel) = self.state.session.channel() else { return };
-        self.audit(AccessOutcome::Disconnected, reason.texts().0);
-        self.act(AgentAction::Count(|metrics| &metrics.agents_disconnected));
+        self.audit(AccessOutcome::Disconnected, reason.audit_reason());
+        self.act(AgentAction::Count(CountedEvent::AgentDisconnected));
         self.apply(Session::disconnect);
         if let Channel::WebSocket(socket) = channel {
-            self.act(AgentAction::Detach(socket, reason.detachment(self.uid)));
+            self.detach(socket, reason.detachment(self.uid));
         }
     }
 
-    /// Disconnects the agent if a user has denied or revoked it, if it uses newer credentials at another replica, or if
-    /// its credential is no longer valid or belongs to a denied agent.
+    /// Makes the session leave a WebSocket whose client has lost the instance UID to newer credentials.
+    pub fn leave_superseded_socket(&mut self, socket: ConnectionId) {
+        if self.state.is_on_socket(socket) {
+            self.disconnect(DisconnectReason::Superseded);
+        } else {
+            // The client may be another sender, which must not take over on a WebSocket that no longer lists the agent.
+            self.socket_closed(socket);
+        }
+    }
+
+    /// Disconnects the agent if it has lost its access. The first matching rule gives the reason.
     pub fn enforce_access(&mut self) {
         let Some(principal) = self.state.principal().cloned() else { return };
-        let AgentInputs { objects, settings, fleets, invalid_principals, .. } = self.inputs;
+        let AgentInputs { objects, settings, fleets, .. } = self.inputs;
         let denial = access_denial(principal.as_ref().into(), objects, &settings.own_namespace, fleets);
-        if mem::replace(&mut self.state.denial, denial) != denial {
-            self.write(Urgency::Configuration);
-        }
+        self.record_denial(denial);
         if let Some(denial) = denial {
             self.disconnect(DisconnectReason::AccessDenied(denial));
         } else if self.state.object.as_ref().is_some_and(|object| self.is_replaced_elsewhere(object)) {
             self.disconnect(DisconnectReason::Superseded);
-        } else if invalid_principals.contains(&principal) {
-            self.disconnect(DisconnectReason::CredentialInvalid);
-        } else if self.is_certificate_denied(&principal) {
-            self.disconnect(DisconnectReason::CertificateDenied);
+        } else if let Err(reason) = self.check_credential(&principal) {
+            self.disconnect(reason);
         }
     }
 
-    /// Disconnects the agent if the client is no longer a gateway, or if no fleet accepts its identity any more. If its
-    /// last fleet was deleted, the agent stays, because the fleet may be in the middle of a replacement.
+    /// Disconnects the agent if no fleet accepts its identity any more, or if the client is no longer a gateway.
     pub(super) fn enforce_admission(&mut self) {
         let Some(principal) = self.state.principal() else { return };
-        let is_fleet_deleted = self.state.object.as_ref().is_some_and(|object| {
-            let last = object.fleet.as_ref().or(object.last_fleet.as_ref());
-            last.is_some_and(|name| self.inputs.fleets.fleet(&object.namespace, name).is_none())
-        });
-        let decision = self.authorize(principal, self.current_principal(), &self.inputs.objects);
-        if self.state.assignment.is_not_admitted() && !is_fleet_deleted {
+        // If its last fleet was deleted, the agent stays, because the fleet may be in the middle of a replacement.
+        if self.state.assignment.is_not_admitted() && !self.is_last_fleet_deleted() {
             self.disconnect(DisconnectReason::NotAdmitted);
-        } else if matches!(decision, Err(AuthorizationError::UidTaken(UidConflict::IssuedTo(_)))) {
+            return;
+        }
+        let decision = self.authorize(principal, self.current_principal(), &self.inputs.objects);
+        if matches!(decision, Err(AuthorizationError::UidTaken(UidConflict::IssuedTo(_)))) {
             self.disconnect(DisconnectReason::NotAGateway);
         }
     }
 
-    /// Writes an audit line if the access decision about the agent has changed. An agent that loses its fleet keeps its
-    /// access, so this is not a new decision.
-    pub(super) fn audit_admission(&mut self) {
-        let fleet = self.state.fleet().cloned();
-        let is_manual = fleet.as_ref().is_some_and(|fleet| fleet.enrollment.approval == Approval::Manual);
-        let (outcome, mut reason) = match self.state.acceptance() {
-            Acceptance::Admitted => (AccessOutcome::Granted, if is_manual { "Approved" } else { "" }),
-            Acceptance::Pending => (AccessOutcome::PendingApproval, "PendingApproval"),
-            Acceptance::Denied | Acceptance::Revoked => return,
-        };
-        let is_served = matches!(self.state.approval, ApprovalWait::No | ApprovalWait::Reserved(_));
-        let previous = self.state.last_audited;
-        let digest = fleet.as_deref().map_or_else(|| previous.map_or(0, |(_, digest)| digest), digest);
-        if !is_served || self.state.session.channel().is_none() || previous == Some((outcome, digest)) {
-            return;
-        }
-        self.state.last_audited = Some((outcome, digest));
-        if previous.is_none()
-            && outcome == AccessOutcome::Granted
-            && let Some(identity) = self.reenrolled_as()
-        {
-            if self.state.principal().is_some_and(|principal| is_same_pod(principal, &self.inputs.objects)) {
-                reason = "SamePod";
-            } else {
-                reason = "CertificateExpired";
-                self.actions.list.extend(fleet.map(|fleet| AgentAction::ReportReenrollment(fleet, identity)));
-            }
-        }
-        self.audit(outcome, reason);
+    fn is_last_fleet_deleted(&self) -> bool {
+        let Some(object) = &self.state.object else { return false };
+        let Some(name) = object.fleet.as_ref().or(object.last_fleet.as_ref()) else { return false };
+        self.inputs.fleets.fleet(&object.namespace, name).is_none()
     }
-
-    /// Returns the identity of an agent that had its own certificate and now uses another credential. Either the
-    /// certificate is no longer valid, or the agent's pod has lost it.
-    fn reenrolled_as(&self) -> Option<Identity> {
-        let recorded = Identity::parse(self.state.object.as_ref()?.identity.as_deref()?)?;
-        let identity = &self.state.principal()?.identity;
-        (recorded.issued_to() == Some(self.uid) && identity.issued_to() != Some(self.uid)).then(|| identity.clone())
-    }
-
-    /// Writes the audit line of a decision about the agent. `reason` is one fixed word.
-    fn audit(&mut self, outcome: AccessOutcome, reason: &'static str) {
-        let Some(client) = &self.state.client else { return };
-        let fleet = self.state.fleet().map(|fleet| (fleet.namespace.clone(), fleet.name.clone()));
-        self.act(AgentAction::Audit(AccessDecision { fleet, ..client.decision(self.uid, outcome, reason) }));
-    }
-}
-
-/// Returns a short digest of a fleet's name. It misses one change in four billion.
-fn digest(fleet: &FleetEntry) -> u32 {
-    (BuildHasherDefault::<DefaultHasher>::default().hash_one((&fleet.namespace, &fleet.name)) >> 32) as u32
 }

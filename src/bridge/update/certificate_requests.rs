@@ -2,29 +2,43 @@
 
 use opamp::{offers::CertificateRequests, session::CertificateAnswer};
 use opamp_operator_api::enrollment::CertificateIssuer;
+use opamp_operator_core::fleets::FleetEntry;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::AgentUpdate;
 use crate::{
-    bridge::{actions::AgentAction, agent_state::OpenRequest, submission_queue::CertificateSubmission},
+    bridge::{
+        actions::AgentAction, agent_state::OpenRequest, metrics::CountedEvent, submission_queue::CertificateSubmission,
+    },
     certificates::{
         certificate_secret::CertificateHolder, csr::CertificateRequest, issuance_policy::Validity, key::KeyId,
     },
 };
 
-/// A verified request and the permit to store it, or an error text. The permit is `None` if too many requests wait.
-pub type ParsedRequest = Result<(CertificateRequest, Option<OwnedSemaphorePermit>), String>;
+/// A request with a valid signature, or why the request is invalid.
+pub type ParsedRequest = Result<VerifiedRequest, String>;
+
+/// A request with a valid signature.
+pub struct VerifiedRequest {
+    pub request: CertificateRequest,
+    /// Allows the bridge to store the request. `None` if too many requests wait.
+    pub permit: Option<OwnedSemaphorePermit>,
+}
 
 impl AgentUpdate<'_> {
     /// Handles the request in a message. It replaces an earlier one.
     pub(super) fn receive_request(&mut self, request: ParsedRequest) {
-        let previous = self.state.open_request.take().map(|open| *open);
-        let reused = if let Some(OpenRequest::Undecided(_, permit)) = previous { Some(permit) } else { None };
+        let previous_permit = match self.take_open_request() {
+            Some(OpenRequest::Undecided { permit, .. }) => Some(permit),
+            Some(OpenRequest::Submitted { .. }) | None => None,
+        };
+        if self.ignores_requests() {
+            return;
+        }
         match request {
-            _ if self.ignores_requests() => {}
-            Ok((request, permit)) => {
-                self.act(AgentAction::Count(|metrics| &metrics.requests));
-                self.decide_request(request, permit.or(reused));
+            Ok(VerifiedRequest { request, permit }) => {
+                self.act(AgentAction::Count(CountedEvent::CertificateRequested));
+                self.decide_request(request, permit.or(previous_permit));
             }
             Err(reason) => self.refuse_request(reason),
         }
@@ -32,19 +46,30 @@ impl AgentUpdate<'_> {
 
     /// Decides about a stored request again, or looks for the leader's answer to a submitted one.
     pub(super) fn review_open_request(&mut self) {
-        match self.state.open_request.take().map(|open| *open) {
-            Some(OpenRequest::Undecided(request, permit)) if !self.ignores_requests() => {
+        match self.take_open_request() {
+            Some(OpenRequest::Undecided { request, permit }) if !self.ignores_requests() => {
                 self.decide_request(request, Some(permit));
             }
-            Some(OpenRequest::Submitted(namespace, key)) => {
-                let mut answered = self.inputs.certificates.iter().filter(|it| !it.needs_answer());
-                match answered.find(|it| it.key.namespace == namespace && it.matches_key(&key)).map(|it| &it.refusal) {
-                    None => self.state.open_request = Some(Box::new(OpenRequest::Submitted(namespace, key))),
-                    Some(Some(refusal)) => self.send_refusal(refusal.reason.clone()),
-                    Some(None) => {}
-                }
-            }
-            Some(OpenRequest::Undecided(..)) | None => {}
+            Some(OpenRequest::Submitted { namespace, key }) => self.look_for_answer(namespace, key),
+            Some(OpenRequest::Undecided { .. }) | None => {}
+        }
+    }
+
+    fn take_open_request(&mut self) -> Option<OpenRequest> {
+        self.state.open_request.take().map(|open| *open)
+    }
+
+    /// Passes on the leader's refusal, or keeps the request open. An issued certificate arrives with the offer.
+    fn look_for_answer(&mut self, namespace: String, key: KeyId) {
+        let answer = self.inputs.certificates.iter().find(|certificate| {
+            !certificate.needs_answer() && certificate.key.namespace == namespace && certificate.matches_key(&key)
+        });
+        let Some(answer) = answer else {
+            self.state.open_request = Some(Box::new(OpenRequest::Submitted { namespace, key }));
+            return;
+        };
+        if let Some(refusal) = &answer.refusal {
+            self.send_refusal(refusal.reason.clone());
         }
     }
 
@@ -58,64 +83,87 @@ impl AgentUpdate<'_> {
 
     /// Refuses a request, stores it until the agent is admitted, answers it with the current offer, or submits it.
     fn decide_request(&mut self, request: CertificateRequest, permit: Option<OwnedSemaphorePermit>) {
-        let served = self.state.desired_connection_settings().certificate_requests();
-        if let Some(reason) = self.refusal_reason(&request, served) {
-            return self.refuse_request(reason);
+        if let Some(reason) = self.refusal_reason(&request) {
+            self.refuse_request(reason);
+            return;
         }
         self.state.session.answer_certificate_request(CertificateAnswer::Pending);
-        let Some(fleet) = self.state.admitting_fleet().filter(|_| served.is_some()) else {
-            // If the request is dropped, the operator generates a key for the agent after its approval.
-            self.state.open_request = permit.map(|permit| Box::new(OpenRequest::Undecided(request, permit)));
+        let Some(fleet) = self.issuing_fleet() else {
+            // Without a permit, the request is dropped. The operator then generates a key after the agent's approval.
+            self.state.open_request = permit.map(|permit| Box::new(OpenRequest::Undecided { request, permit }));
             return;
         };
         let settings = &fleet.enrollment.certificates;
         let validity = Validity { duration: settings.duration(), renew_before: settings.renew_before() };
-        let is_issued = self.inputs.certificate_to_offer(fleet).is_some_and(|(certificate, bundle)| {
-            let is_fresh = self.now.wall < validity.renewal_time(&self.uid, &bundle);
-            certificate.matches_key(&request.key().id()) && !certificate.needs_answer() && is_fresh
-        });
-        if is_issued && self.state.offer().connection_settings.is_some() {
+        if self.is_issued(&request, fleet, validity) && self.state.offer().connection_settings.is_some() {
             self.state.session.answer_certificate_request(CertificateAnswer::Offered);
-        } else {
-            let submission = CertificateSubmission { holder: self.holder(), request, validity, failures: 0 };
-            self.act(AgentAction::SubmitRequest(submission));
+            return;
         }
+        let submission = CertificateSubmission { holder: self.holder(), request, validity, failures: 0 };
+        self.act(AgentAction::SubmitRequest(submission));
     }
 
-    fn refusal_reason(&self, request: &CertificateRequest, served: Option<CertificateRequests>) -> Option<String> {
+    fn refusal_reason(&self, request: &CertificateRequest) -> Option<String> {
         let fleet = self.state.fleet()?;
-        if served == Some(CertificateRequests::NotServed) {
+        if self.state.desired_connection_settings().certificate_requests() == Some(CertificateRequests::NotServed) {
             return Some(format!("fleet {} does not issue certificates", fleet.name));
         }
-        let is_external = fleet.enrollment.certificates.issuer == CertificateIssuer::CertManager;
+        // Only cert-manager takes the names from the request.
+        if fleet.enrollment.certificates.issuer != CertificateIssuer::CertManager {
+            return None;
+        }
         // The name of the cluster is unknown until there is a CA. The leader checks the names again.
-        let name = self.holder().agent_name(self.inputs.trust.cluster().filter(|_| is_external)?);
+        let cluster = self.inputs.trust.cluster()?;
+        let name = self.holder().agent_name(cluster);
         request.check_names(&name).err().map(|error| error.to_string())
+    }
+
+    /// Returns the agent's fleet if it admits the agent and is known to issue certificates.
+    fn issuing_fleet(&self) -> Option<&FleetEntry> {
+        if self.state.desired_connection_settings().certificate_requests() != Some(CertificateRequests::Served) {
+            return None;
+        }
+        self.state.admitting_fleet().map(AsRef::as_ref)
+    }
+
+    /// Returns whether the agent already has a certificate for the key of this request that needs no renewal yet.
+    fn is_issued(&self, request: &CertificateRequest, fleet: &FleetEntry, validity: Validity) -> bool {
+        let Some((certificate, bundle)) = self.inputs.certificate_to_offer(fleet) else { return false };
+        certificate.matches_key(&request.key().id())
+            && !certificate.needs_answer()
+            && self.now.wall < validity.renewal_time(&self.uid, &bundle)
     }
 
     /// Records that the API server has stored a request. The cache may already have the answer.
     pub fn request_submitted(&mut self, namespace: String, key: KeyId) {
-        self.state.open_request.take_if(|open| matches!(**open, OpenRequest::Submitted(..)));
-        self.state.open_request.get_or_insert_with(|| Box::new(OpenRequest::Submitted(namespace, key)));
+        // An undecided request has arrived after this one, and replaces it.
+        let has_newer = matches!(self.state.open_request.as_deref(), Some(OpenRequest::Undecided { .. }));
+        if !has_newer {
+            self.state.open_request = Some(Box::new(OpenRequest::Submitted { namespace, key }));
+        }
         self.refresh();
     }
 
     /// Refuses a request and writes the audit line.
     pub fn refuse_request(&mut self, reason: String) {
-        self.act(AgentAction::AuditRefusedRequest(self.holder(), reason.clone()));
+        self.act(AgentAction::AuditRefusedRequest { holder: self.holder(), reason: reason.clone() });
         self.send_refusal(reason);
     }
 
     /// Passes on a refusal that already has its audit line.
     pub fn send_refusal(&mut self, reason: String) {
-        self.act(AgentAction::Count(|metrics| &metrics.requests_refused));
+        self.act(AgentAction::Count(CountedEvent::CertificateRequestRefused));
         self.state.session.answer_certificate_request(CertificateAnswer::Refused(reason));
         self.needs_push = true;
     }
 
+    /// Returns the holder of the requested certificate. Namespace and fleet are empty while the agent has no fleet.
     fn holder(&self) -> CertificateHolder {
-        let fleet = self.state.fleet().map(|fleet| (fleet.namespace.clone(), fleet.name.clone()));
-        let (namespace, fleet) = fleet.unwrap_or_default();
-        CertificateHolder { agent: self.uid, namespace, fleet }
+        let fleet = self.state.fleet();
+        CertificateHolder {
+            agent: self.uid,
+            namespace: fleet.map(|fleet| fleet.namespace.clone()).unwrap_or_default(),
+            fleet: fleet.map(|fleet| fleet.name.clone()).unwrap_or_default(),
+        }
     }
 }

@@ -1,133 +1,187 @@
 //! Decides which fleet an agent belongs to, whether it needs an approval, and what it gets.
 
-use std::{mem, sync::Arc};
+use std::sync::Arc;
 
 use opamp::{
-    offers::{Offer, OfferKind, connection_settings::Recipient},
+    offers::{OfferHash, OfferKind, PerKind, connection_settings::Recipient},
     session::Channel,
 };
-use opamp_operator_core::{
-    agent_summary::Acceptance,
-    fleets::{AssignmentInput, offers::remote_config::AgentFiles},
-};
+use opamp_operator_core::fleets::{AssignmentInput, FleetEntry, offers::remote_config::AgentFiles};
 
 use super::AgentUpdate;
 use crate::{
-    agents::{status::view::PrerequisitesView, writer::queue::Urgency},
+    agents::writer::queue::Urgency,
     bridge::{
         actions::AgentAction,
-        assignment::{DesiredConnectionSettings, FilesInput},
-        authorize::acceptance,
-        connection_settings::AgentSettings,
-        pending_approvals::{ApprovalSlot, ApprovalWait},
+        assignment::{AssignmentSource, AssignmentUpdate, DesiredConnectionSettings},
+        connection_settings::{AgentSettings, SettingsRecipient},
+        pending_approvals::ApprovalTicket,
+        prerequisites::OfferPrerequisites,
     },
 };
 
 impl AgentUpdate<'_> {
-    /// Updates the agent's fleet and offer if they may have changed. Does nothing if the agent has disconnected and needs
-    /// no further write.
+    /// Updates the agent's fleet and offer if they may have changed.
     pub(super) fn refresh(&mut self) {
-        let Some(&presence) = self.state.session.presence().filter(|_| !self.state.status.is_released()) else {
+        // The agent has disconnected and needs no further write.
+        if self.state.status.is_released() {
             return;
-        };
-        let hashes = |offer: Offer| OfferKind::ALL.map(|kind| offer.of(kind).map(|offer| offer.hash));
-        let previous = hashes(self.state.offer());
-        self.state.suspension.take_if(|suspension| suspension.until <= self.now.instant);
+        }
+        let Some(presence) = self.state.session.presence() else { return };
+        let channel = presence.channel;
+        let previous = self.offer_hashes();
+        self.state.suspension.end_if_due(self.now.instant);
         self.refresh_assignment();
+        self.refresh_acceptance();
         self.refresh_prerequisites();
-        self.refresh_connection_settings(presence.channel);
+        self.refresh_connection_settings(channel);
         self.needs_push |= self.state.refresh_custom_capabilities();
         self.review_open_request();
-        self.request_approval_slot();
+        self.review_approval_ticket();
         self.audit_admission();
-        self.needs_push |= hashes(self.state.offer()) != previous;
+        self.needs_push |= self.offer_hashes() != previous;
+    }
+
+    fn offer_hashes(&self) -> PerKind<Option<OfferHash>> {
+        let offer = self.state.offer();
+        PerKind::from_fn(|kind: OfferKind| offer.of(kind).map(|part| part.hash))
+    }
+
+    /// Makes files that the bridge has rendered available to this decision.
+    pub fn use_files(&mut self, files: Option<Arc<AgentFiles>>) {
+        self.rendered = files;
     }
 
     /// Continues with the files that were rendered in the background.
     pub fn finish_rendering(&mut self, files: Option<Arc<AgentFiles>>) {
-        self.state.assignment.is_rendering = false;
-        self.rendered = files;
+        self.state.assignment.finish_rendering();
+        self.use_files(files);
         self.refresh();
     }
 
     fn refresh_assignment(&mut self) {
-        let (state, inputs) = (&mut *self.state, self.inputs);
-        let Some(client) = &state.client else { return };
+        let state = &mut *self.state;
+        let Some(client) = state.clients.current() else { return };
+        let object = state.object.as_deref();
         let input = AssignmentInput {
             uid: self.uid,
             client: client.principal.as_ref().into(),
             attributes: state.session.record().description.as_ref(),
-            namespace: state.object.as_deref().map(|object| &*object.namespace),
+            namespace: object.map(|object| &*object.namespace),
         };
-        let last_offered = state.object.as_deref().and_then(|object| object.revision.as_ref());
-        let files = FilesInput { rendered: self.rendered.as_ref(), account: state.memory.account() };
-        let update = state.assignment.refresh(&inputs.fleets, &input, files, last_offered, self.now.instant);
-        if state.assignment.needs_rendering() && !mem::replace(&mut state.assignment.is_rendering, true) {
+        let last_offered = object.and_then(|object| object.revision.as_ref());
+        let source = AssignmentSource {
+            fleets: &self.inputs.fleets,
+            rendered: self.rendered.as_ref(),
+            account: state.memory.account(),
+        };
+        let AssignmentUpdate { urgency, outdated } =
+            state.assignment.refresh(&input, source, last_offered, self.now.instant);
+        if state.assignment.begin_rendering() {
             self.actions.list.push(AgentAction::Render(client.clone()));
         }
-        let next = state.fleet().map_or(Acceptance::Admitted, |fleet| acceptance(fleet, &inputs.objects));
-        let previous = mem::replace(&mut state.fleet_acceptance, next);
-        if let Some(credentials) = state.admitting_fleet().and_then(|fleet| fleet.credentials.clone()) {
-            state.assignment.known_secrets = Some(credentials);
+        if let Some(urgency) = urgency {
+            self.write(urgency);
         }
-        self.write((previous != next).then_some(Urgency::Configuration));
-        self.write(update.urgency);
-        self.actions.list.extend(update.outdated.map(AgentAction::RefreshFleet));
+        if let Some(fleet) = outdated {
+            self.act(AgentAction::RefreshFleet(fleet));
+        }
+    }
+
+    fn refresh_acceptance(&mut self) {
+        let in_fleet = self.acceptance_in_fleet();
+        if self.state.admission.follow_fleet(in_fleet) {
+            self.write(Urgency::Configuration);
+        }
+        // Only an admitted agent gets the secrets of its fleet.
+        if self.state.admission.is_admitted() {
+            self.state.assignment.remember_secrets();
+        }
     }
 
     fn refresh_prerequisites(&mut self) {
         let next = self.state.assigned().map(|agent| agent.prerequisites(self.inputs));
-        let next = next.filter(|next| next.view != PrerequisitesView::default());
-        let is_changed = self.state.prerequisites.as_ref().map(|it| &it.view) != next.as_ref().map(|it| &it.view);
+        let next = next.filter(|next| !next.is_empty());
+        let current = self.state.prerequisites.as_deref();
+        if current.map(OfferPrerequisites::view) != next.as_ref().map(OfferPrerequisites::view) {
+            self.write(Urgency::Configuration);
+        }
         self.state.prerequisites = next.map(Box::new);
-        self.write(is_changed.then_some(Urgency::Configuration));
     }
 
     fn refresh_connection_settings(&mut self, channel: Channel) {
-        let state = &mut *self.state;
-        let recipient = Recipient { capabilities: state.session.record().capabilities, transport: channel.into() };
-        let (desired, acceptance) = (state.desired_connection_settings(), state.acceptance());
-        let (current, mut next) = (state.connection_settings.as_deref(), None);
-        if let DesiredConnectionSettings::Settings { fleet, connection } = desired {
-            if current.is_some_and(|current| current.is_current(connection, (recipient, acceptance), self.now)) {
-                return;
+        let state = &*self.state;
+        let agent = SettingsRecipient {
+            recipient: Recipient { capabilities: state.session.record().capabilities, transport: channel.into() },
+            acceptance: state.admission.acceptance(),
+        };
+        let current = state.connection_settings.as_deref();
+        let desired = state.desired_connection_settings();
+        let next = match desired {
+            DesiredConnectionSettings::Settings { fleet, connection } => {
+                if current.is_some_and(|current| current.is_current(connection, agent, self.now)) {
+                    return;
+                }
+                Some(AgentSettings::new(fleet, connection, agent, state.memory.account(), self.inputs))
             }
-            next = Some(AgentSettings::new(
-                fleet,
-                connection,
-                (recipient, acceptance),
-                state.memory.account(),
-                self.inputs,
-            ));
+            DesiredConnectionSettings::Undetermined | DesiredConnectionSettings::Nothing => None,
+        };
+        let shows_same = match (current, &next) {
+            (Some(current), Some(next)) => current.shows_same_as(next),
+            (None, None) => true,
+            (Some(_), None) | (None, Some(_)) => false,
+        };
+        if let Some(certificate_requests) = desired.certificate_requests() {
+            self.state.certificate_requests = certificate_requests;
         }
-        let view = |settings: &AgentSettings| (settings.view(), settings.issued.clone());
-        let is_changed = current.map(view) != next.as_ref().map(view);
-        state.certificate_requests = desired.certificate_requests().unwrap_or(state.certificate_requests);
-        state.connection_settings = next.map(Box::new);
-        self.write(is_changed.then_some(Urgency::Configuration));
-    }
-
-    /// Requests a slot for an agent that needs approval. Releases it once the agent's object is pending.
-    fn request_approval_slot(&mut self) {
-        let state = &mut *self.state;
-        let pending_in = state.object.as_ref().filter(|object| object.is_pending()).map(|object| &*object.namespace);
-        let fleet = state.fleet().filter(|_| state.acceptance() == Acceptance::Pending);
-        match (fleet.filter(|fleet| pending_in != Some(&fleet.namespace)).zip(state.client.as_ref()), &state.approval) {
-            (None, _) => state.approval = ApprovalWait::No,
-            (Some((fleet, _)), ApprovalWait::Reserved(slot)) if slot.namespace == fleet.namespace => {}
-            (Some((fleet, client)), _) => {
-                self.actions.list.push(AgentAction::ReserveApprovalSlot(Arc::clone(fleet), client.clone()));
-                state.approval = ApprovalWait::Reserving;
-            }
+        self.state.connection_settings = next.map(Box::new);
+        if !shows_same {
+            self.write(Urgency::Configuration);
         }
     }
 
-    /// Handles the result of [`AgentAction::ReserveApprovalSlot`].
-    pub fn set_approval_slot(&mut self, slot: Option<Arc<ApprovalSlot>>) {
-        if matches!(self.state.approval, ApprovalWait::Reserving) {
-            self.write(if slot.is_some() { Urgency::NewAgent } else { Urgency::Other });
-            self.state.approval = slot.map_or(ApprovalWait::LimitReached, ApprovalWait::Reserved);
-            self.audit_admission();
+    /// Requests a ticket for an agent that needs approval. Returns the ticket once the agent's object is pending.
+    fn review_approval_ticket(&mut self) {
+        let Some(fleet) = self.fleet_that_needs_ticket() else {
+            self.state.admission.return_ticket();
+            return;
+        };
+        if self.state.admission.holds_ticket_for(&fleet.namespace) {
+            return;
         }
+        let Some(client) = self.state.clients.current().cloned() else { return };
+        self.state.admission.request_ticket();
+        self.act(AgentAction::RequestApprovalTicket { fleet, client });
+    }
+
+    /// Returns the fleet whose approval the agent needs, unless an object in its namespace already shows that.
+    fn fleet_that_needs_ticket(&self) -> Option<Arc<FleetEntry>> {
+        if !self.state.admission.is_pending() {
+            return None;
+        }
+        let fleet = self.state.fleet()?;
+        if let Some(object) = &self.state.object
+            && object.is_pending()
+            && *object.namespace == *fleet.namespace
+        {
+            return None;
+        }
+        Some(Arc::clone(fleet))
+    }
+
+    /// Handles the result of [`AgentAction::RequestApprovalTicket`]. `None` is a refusal.
+    pub fn receive_approval_ticket(&mut self, ticket: Option<Arc<ApprovalTicket>>) {
+        // Another decision in between may have ended the wait.
+        if !self.state.admission.is_ticket_requested() {
+            return;
+        }
+        if let Some(ticket) = ticket {
+            self.state.admission.hold_ticket(ticket);
+            self.write(Urgency::NewAgent);
+        } else {
+            self.state.admission.refuse_ticket();
+            self.write(Urgency::Other);
+        }
+        self.audit_admission();
     }
 }
