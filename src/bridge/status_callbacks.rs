@@ -50,7 +50,7 @@ impl StoreObserver for Bridge {
     fn secrets_deleted(&self, secrets: &BTreeSet<ObjectKey>) {
         for uid in self.agents.uids() {
             self.update(uid, |update| {
-                update.update_effective_config(|storage| storage.handle_deleted_secrets(secrets))
+                update.update_effective_config(|storage| storage.handle_deleted_secrets(secrets));
             });
         }
     }

@@ -26,5 +26,5 @@ pub fn record_from_status(status: &AgentStatus) -> AgentRecord {
 fn available_components(status: &AgentStatus) -> Option<ComponentsSummary> {
     let reported = status.available_components.as_ref()?;
     let count = reported.count.and_then(|count| usize::try_from(count).ok());
-    Some(ComponentsSummary { hash: hex::decode(&reported.hash).ok()?.into(), count, names: None })
+    Some(ComponentsSummary { hash: hex::decode(&reported.hash).ok()?, count, names: None })
 }
