@@ -21,8 +21,9 @@ fn wall(_: Instant) -> Timestamp {
 #[cfg(any(test, feature = "test-util"))]
 fn wall(instant: Instant) -> Timestamp {
     thread_local! {
-        static BEGIN: (Instant, Timestamp) = (Instant::now(), Timestamp::now());
+        static BEGIN: std::cell::OnceCell<(Instant, Timestamp)> = const { std::cell::OnceCell::new() };
     }
-    let (begin, wall) = BEGIN.with(|begin| *begin);
+    // A paused runtime lags behind the real clock, so the first call decides where both clocks begin.
+    let (begin, wall) = BEGIN.with(|begin| *begin.get_or_init(|| (instant, Timestamp::now())));
     wall.checked_add(instant.saturating_duration_since(begin)).unwrap_or(wall)
 }

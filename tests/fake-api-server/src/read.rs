@@ -62,7 +62,7 @@ pub(crate) fn discover(request: &Request, kinds: &[Kind]) -> Result<Value, Failu
     if resources.is_empty() {
         return Err(Failure::NOT_FOUND);
     }
-    Ok(
-        json!({"apiVersion": "v1", "kind": "APIResourceList", "groupVersion": request.api_version, "resources": resources}),
-    )
+    Ok(json!({
+        "apiVersion": "v1", "kind": "APIResourceList", "groupVersion": request.api_version, "resources": resources,
+    }))
 }

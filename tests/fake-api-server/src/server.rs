@@ -78,7 +78,7 @@ impl ApiServer {
 
     /// Creates or replaces an object, including its status. It always gets a new version.
     ///
-    /// The server checks nothing. It keeps a `uid`, a `creationTimestamp` and a higher `generation` that the object has.
+    /// The server checks nothing. It keeps the object's `uid`, `creationTimestamp` and higher `generation`.
     pub fn put(&self, resource: &str, object: impl Serialize) {
         let mut object = serde_json::to_value(object).expect("an object is JSON");
         let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
