@@ -1,8 +1,8 @@
 //! The index from each WebSocket to its agents, and the messages that other tasks queue for it.
 //!
 //! The sessions own the fact which WebSocket an agent uses. The index only finds the sessions that a pong, a push or a
-//! close affects. It keeps one invariant: **if a session uses a WebSocket, the index lists its agent there.** It may list
-//! more agents, such as one whose first message is being checked.
+//! close affects. It keeps one invariant: **if a session uses a WebSocket, the index lists its agent there.** It may
+//! list more agents, such as one whose first message is being checked.
 //!
 //! A decision that changes the WebSockets of a session returns an [`IndexChange`], and the bridge applies it before it
 //! unlocks the agent. Apart from that, only the task of a WebSocket changes its list: it adds an agent before its

@@ -89,21 +89,25 @@ impl EffectiveConfigState {
         now: Instant,
     ) {
         self.requested_at = None;
-        let (secret, result) = match result {
-            SubmitResult::AlreadyStored(secret) => (Some(Arc::clone(&secret)), StorageView::Stored { secret }),
-            SubmitResult::Queued(secret) => (Some(secret), StorageView::Unknown),
-            SubmitResult::Rejected(reason) => (None, StorageView::NotStored(reason)),
+        let storage = match &result {
+            SubmitResult::AlreadyStored(secret) => StorageView::Stored { secret: Arc::clone(secret) },
+            SubmitResult::Queued(_) => StorageView::Unknown,
+            SubmitResult::Rejected(reason) => StorageView::NotStored(*reason),
             SubmitResult::QueueFull => {
                 self.requested_at = Some(now);
                 return;
             }
+        };
+        let secret = match result {
+            SubmitResult::AlreadyStored(secret) | SubmitResult::Queued(secret) => Some(secret),
+            SubmitResult::Rejected(_) | SubmitResult::QueueFull => None,
         };
         self.submitted = Some(Box::new(Submission {
             fleet_uid: fleet.uid.clone(),
             namespace: fleet.namespace.clone(),
             reported: reported.hash,
             secret,
-            result,
+            result: storage,
         }));
         if let Some(result) = self.early_result.take() {
             self.record_result(&result);

@@ -28,8 +28,8 @@ use super::{
     rejection::retry_later,
 };
 
-/// A message of this size adds almost nothing to a session, so the bridge accepts it even from a client that has used up
-/// its memory. A heartbeat, a goodbye and the status of an offer fit.
+/// A message of this size adds almost nothing to a session, so the bridge accepts it even from a client that has used
+/// up its memory. A heartbeat, a goodbye and the status of an offer fit.
 const SHORT_MESSAGE_BYTES: usize = 128;
 
 impl Agents for Bridge {

@@ -77,8 +77,8 @@ fn may_read(principal: &Principal, fleet: &FleetEntry, inputs: &AgentInputs<'_>)
     acceptance(fleet, &inputs.objects) == Acceptance::Admitted
 }
 
-/// Returns a redactor for the client's enrollment token if the message quotes it. The operator keeps only the digest of a
-/// token, so it must test each word.
+/// Returns a redactor for the client's enrollment token if the message quotes it. The operator keeps only the digest of
+/// a token, so it must test each word.
 pub fn quoted_token(message: &mut AgentToServer, principal: &Principal) -> SecretRedactor {
     let mut token = None;
     let mut remaining = MESSAGE_BYTES;
@@ -98,8 +98,8 @@ pub fn quoted_token(message: &mut AgentToServer, principal: &Principal) -> Secre
     SecretRedactor::of_patterns(token.as_deref().into_iter())
 }
 
-/// Splits a text in two ways: at everything that RFC 6750 (section 2.1) excludes from a token, and only at spaces, quotes
-/// and brackets, because the operator also accepts tokens with other signs.
+/// Splits a text in two ways: at everything that RFC 6750 (section 2.1) excludes from a token, and only at spaces,
+/// quotes and brackets, because the operator also accepts tokens with other signs.
 fn words_of(text: &str) -> impl Iterator<Item = &str> {
     let strictly = |character: char| !character.is_ascii_alphanumeric() && !"-._~+/=".contains(character);
     let loosely = |character: char| !character.is_ascii_graphic() || r#""'[]"#.contains(character);

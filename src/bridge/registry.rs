@@ -59,7 +59,8 @@ impl AgentRegistry {
         self.table.read().agents.get(&uid).cloned()
     }
 
-    /// Calls `work` with the state of an agent, if it exists. `work` must not change what the server sends to the agent.
+    /// Calls `work` with the state of an agent, if it exists. `work` must not change what the server sends to the
+    /// agent.
     pub fn inspect<R>(&self, uid: InstanceUid, work: impl FnOnce(&mut AgentState) -> R) -> Option<R> {
         self.find(uid).map(|agent| work(&mut agent.lock()))
     }

@@ -1,15 +1,15 @@
 //! Decides which replica writes the status of an agent.
 //!
-//! Two replicas can claim the same agent: its old WebSocket is half open at one replica while it already uses the other,
-//! or two agents have the same instance UID. Each replica sees the other's claim in `Agent.status.connection`:
+//! Two replicas can claim the same agent: its old WebSocket is half open at one replica while it already uses the
+//! other, or two agents have the same instance UID. Each replica sees the other's claim in `Agent.status.connection`:
 //!
 //! 1. The replica with a new connection takes the status.
 //! 2. The replica with the older connection pings its agent. If the agent answers, this replica takes the status back.
 //! 3. The first replica then knows that its client is another agent, and gives it a new instance UID.
 //!
-//! To take the status, a replica increases the agent's **claim number**, which exists only in this process. For each new
-//! number, the writer increases the **claim epoch** in `status.connection` once. If it later reads a higher claim epoch
-//! from another replica, it reports the claim number as overwritten.
+//! To take the status, a replica increases the agent's **claim number**, which exists only in this process. For each
+//! new number, the writer increases the **claim epoch** in `status.connection` once. If it later reads a higher claim
+//! epoch from another replica, it reports the claim number as overwritten.
 
 use std::{sync::Arc, time::Instant};
 
@@ -176,8 +176,8 @@ impl StatusOwnership {
         self.owner = StatusOwner::OtherReplica;
     }
 
-    /// Handles a remote claim in the status. `overwritten` is the claim number that it has replaced, if the writer knows
-    /// one. `local` is the agent's channel at this replica while it is connected.
+    /// Handles a remote claim in the status. `overwritten` is the claim number that it has replaced, if the writer
+    /// knows one. `local` is the agent's channel at this replica while it is connected.
     pub fn resolve(
         &mut self,
         remote: &RemoteClaim,
@@ -199,8 +199,8 @@ impl StatusOwnership {
             self.claim();
             return Some(ConflictResolution::Write);
         }
-        // The cache may lag behind this replica's own write. So a claim that is known or older counts only if the writer
-        // has seen it replace the current one.
+        // The cache may lag behind this replica's own write. So a claim that is known or older counts only if the
+        // writer has seen it replace the current one.
         let may_be_outdated = is_known || remote.is_older;
         if may_be_outdated && !is_overwritten {
             return None;

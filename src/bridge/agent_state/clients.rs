@@ -1,7 +1,8 @@
 //! The clients behind the channels of a session.
 //!
 //! The session alone decides which channel is the agent's, and which channels belong to other senders of its instance
-//! UID. It knows nothing about credentials. This module adds the client for each of these channels, and decides nothing.
+//! UID. It knows nothing about credentials. This module adds the client for each of these channels, and decides
+//! nothing.
 
 use std::sync::Arc;
 

@@ -148,8 +148,8 @@ async fn superseded_sender_does_not_take_over_on_its_closed_websocket() {
     }
     // The certificate replaces `first`, and then `third`, which has taken over.
     let own = replica.open_by(&issued_to(agent.uid, 1, next_year()));
-    own.send_one(&agent.report());
-    own.send_one(&agent.report());
+    own.send_message(&agent.report());
+    own.send_message(&agent.report());
     waiting.send_message(&agent.report());
     assert!(waiting.is_closed());
     for socket in [first, waiting, third, own] {

@@ -140,7 +140,8 @@ impl AgentUpdate<'_> {
         self.write(Urgency::Configuration);
     }
 
-    /// Returns whether the agent's fleet admits it or requires an approval. Without a fleet, there is nothing to approve.
+    /// Returns whether the agent's fleet admits it or requires an approval. Without a fleet, there is nothing to
+    /// approve.
     pub(super) fn acceptance_in_fleet(&self) -> Acceptance {
         match self.state.fleet() {
             Some(fleet) => acceptance(fleet, &self.inputs.objects),
