@@ -184,7 +184,7 @@ pub struct ProxyArguments {
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Limits and rates")]
 pub struct LimitArguments {
-    /// Maximum number of open connections; more are refused with 503
+    /// Maximum number of open WebSockets; more are refused with 503
     #[arg(long, env = "OPAMP_OPERATOR_MAX_CONNECTIONS", default_value_t = 15_000, value_parser = at_least_one)]
     pub max_connections: usize,
 

@@ -219,7 +219,7 @@ impl ConnectionState {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use opamp_server::{ConnectionTransport, Protection};
+    use opamp_server::ConnectionTransport;
 
     use super::*;
     use crate::authentication::principal::Principal;
@@ -231,7 +231,6 @@ mod tests {
             ConnectionTransport::WebSocket,
             Arc::new(Principal::anonymous()),
             remote,
-            Protection::Plain,
         ))
     }
 

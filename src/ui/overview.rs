@@ -7,7 +7,6 @@ use opamp::InstanceUid;
 use opamp_operator_api::{
     ObjectKey,
     agent_fleet::{AgentFleet, AgentFleetStatus},
-    condition::ConditionStatus,
     rollout::{RolloutPhase, RolloutStatus},
 };
 use opamp_operator_core::{
@@ -172,7 +171,7 @@ fn refusal<'a>(agent: &'a AgentSummary, status: &'a AgentFleetStatus) -> Option<
 /// Returns the state of an agent, unless it is healthy and runs the offered revision.
 fn deviation(agent: &AgentSummary, offered: Option<&str>) -> Option<CellState> {
     let has_revision = agent.revision.as_ref().map(|revision| &*revision.hash) == offered;
-    if agent.healthy.as_ref().is_some_and(|health| health.status == ConditionStatus::False) {
+    if agent.is_unhealthy() {
         Some(CellState::Unhealthy)
     } else if agent.is_pending() || offered.is_none() {
         Some(CellState::Unmanaged)

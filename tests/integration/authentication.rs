@@ -12,7 +12,7 @@ use opamp_operator::{
 };
 use opamp_operator_api::agent_fleet::AgentFleet;
 use opamp_operator_core::fleets::{FleetEntry, Policy, fleet::Offering};
-use opamp_server::{ConnectionRefusal, Peer, Protection};
+use opamp_server::{ConnectionRefusal, Peer};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -56,7 +56,6 @@ async fn authenticate(
     }
     let peer = Peer {
         address: ([192, 0, 2, rand::random()], 4711).into(),
-        protection: Protection::Tls,
         certificates: certificate.map(|certificate| Arc::from([certificate])),
     };
     authenticator.authenticate(&headers, &peer, opamp_server::now()).await

@@ -31,7 +31,8 @@ pub struct HealthStatus {
     #[x_kube(merge_strategy = MapMerge::Atomic)]
     #[schemars(extend("maxProperties" = 8, "additionalProperties" = {"type": "string", "maxLength": 1024}))]
     pub attributes: BTreeMap<String, String>,
-    /// The unhealthy components, at most 10.
+    /// The first three unhealthy components, by name, with parents before
+    /// their children. `unhealthyLeftOut` counts the others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 10))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]

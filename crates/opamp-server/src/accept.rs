@@ -13,11 +13,15 @@ use super::{
     http::{self, HttpConnection},
     listener_state::ListenerState,
     metrics::{GaugeGuard, TlsOutcome},
-    peer::{Peer, Protection},
+    peer::Peer,
     proxies::{CertificateHeader, ProxyProtocol, read_address},
-    stream::{Stream, first_byte, linger, peekable, with_write_timeout},
+    stream::{Stream, first_byte, linger, with_write_timeout},
     tls::{FailedTlsHandshake, ListenerTls, TlsConnection, perform_handshake},
 };
+
+/// rustls reads the header and the payload of a record separately. With a buffer of this size, a heartbeat still takes
+/// one system call. Longer reads bypass the buffer.
+const SHORT_RECORD_BYTES: usize = 128;
 
 /// Serves a connection until it ends, is evicted, or becomes a WebSocket, which gets a separate task.
 pub async fn serve<S: Stream>(socket: S, remote: SocketAddr, slot: Slot, shared: Arc<ListenerState>) {
@@ -37,7 +41,7 @@ async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, 
     let Some(address) = read_client_address(&mut stream, remote, &shared).await else { return };
     let certificate_header = shared.proxies.certificate_header_from(remote.ip());
     let Some(tls) = &shared.tls else {
-        let peer = Peer { address, protection: Protection::Plain, certificates: None };
+        let peer = Peer { address, certificates: None };
         return http::serve(stream, HttpConnection::new(shared, peer, certificate_header, slot, None)).await;
     };
     let Some((stream, unauthenticated)) = accept_tls(stream, address, tls, &slot, &shared).await else { return };
@@ -46,7 +50,7 @@ async fn receive<S: Stream>(mut stream: S, remote: SocketAddr, slot: Arc<Slot>, 
         // These certificates belong to the proxy.
         CertificateHeader::Trusted => None,
     };
-    let peer = Peer { address, protection: Protection::Tls, certificates };
+    let peer = Peer { address, certificates };
     let tls = Some((unauthenticated, stream.buffers()));
     http::serve(stream, HttpConnection::new(shared, peer, certificate_header, slot, tls)).await;
 }
@@ -79,7 +83,7 @@ async fn accept_tls<S: Stream>(
 ) -> Option<(TlsConnection<BufReader<S>>, Unauthenticated)> {
     let _open = GaugeGuard::new(&shared.metrics.tls_handshakes_open);
     let deadline = (now().instant + shared.limits.tls_timeout).into();
-    let mut stream = peekable(stream);
+    let mut stream = BufReader::with_capacity(SHORT_RECORD_BYTES, stream);
     let Ok(first) = timeout_at(deadline, first_byte(&mut stream)).await else {
         record_tls_failure(TlsOutcome::TooSlow, address, shared);
         return None;

@@ -16,9 +16,7 @@ use futures::task::AtomicWaker;
 use opamp::{session::ConnectionId, shares::ShareKey};
 use parking_lot::Mutex;
 
-use super::peer::Protection;
-
-/// The transport of a connection. `Agent.status.connection.transport` shows its text.
+/// The transport of a connection. Its text is a label of the metrics.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum ConnectionTransport {
     /// A WebSocket.
@@ -44,7 +42,7 @@ pub trait AuthenticatedClient: Any + fmt::Debug + Send + Sync {
 
 /// One WebSocket, or one HTTP request.
 ///
-/// Any task may call the methods. They set a flag and wake the task of the connection, without a channel or a lock.
+/// Any task may call the methods. They set a flag and wake the task of the connection, without a channel.
 /// Several calls before the task reacts have the effect of one call. For an HTTP request they have no effect.
 #[derive(Debug)]
 pub struct Connection {
@@ -57,8 +55,6 @@ pub struct Connection {
     pub share: ShareKey,
     /// The client's address, or that of a proxy or a NAT gateway.
     pub remote: SocketAddr,
-    /// How the connection to the listener is protected.
-    pub protection: Protection,
     /// The task that handles the three signals below.
     task: AtomicWaker,
     wake: AtomicBool,
@@ -74,11 +70,10 @@ impl Connection {
         transport: ConnectionTransport,
         client: Arc<dyn AuthenticatedClient>,
         remote: SocketAddr,
-        protection: Protection,
     ) -> Self {
         let (task, wake, ping, close) = Default::default();
         let share = client.share_key(remote.ip());
-        Self { id, transport, client, share, remote, protection, task, wake, ping, close }
+        Self { id, transport, client, share, remote, task, wake, ping, close }
     }
 
     /// Returns the client that [`super::Agents::authenticate`] returned. `None` if it has another type.

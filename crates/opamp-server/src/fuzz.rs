@@ -56,7 +56,7 @@ async fn read_messages(input: &[u8], chunk_size: usize) -> Vec<Message> {
     let chunks: Vec<_> =
         input.chunks(chunk_size).map(|chunk| Ok::<_, io::Error>(Bytes::copy_from_slice(chunk))).collect();
     let stream = join(StreamReader::new(stream::iter(chunks)), sink());
-    let mut socket = Socket::new(stream, Vec::new(), LIMIT, memory().empty()).await.unwrap();
+    let mut socket = Socket::new(stream, Bytes::new(), LIMIT, memory().empty()).await;
     let mut messages = Vec::new();
     while let Ok(received) = socket.receive().await {
         messages.extend(received.message);

@@ -31,7 +31,7 @@ pub use file_descriptors::raise_descriptor_limit;
 pub use limits::Limits;
 pub use listener::{BindError, Drained, Server};
 pub use metrics::ListenerMetrics;
-pub use peer::{Peer, Protection};
+pub use peer::Peer;
 pub use proxies::{CertificateHeader, Cidr, CidrError, Proxies, ProxyProtocol};
 pub use tls::{CertificateFault, ClientCertificates, ListenerTls, ServerCertificate, ServerCertificateError, TlsError};
 

@@ -1,4 +1,4 @@
-//! All limits and rates of the listener.
+//! The limits and rates that the user of a listener can choose. Fixed ones are constants beside their code.
 
 use std::time::Duration;
 

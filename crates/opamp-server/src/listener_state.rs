@@ -87,7 +87,7 @@ impl ListenerState {
         peer: &Peer,
     ) -> Arc<Connection> {
         let id = ConnectionId::new(self.next_connection_id.fetch_add(1, Ordering::Relaxed));
-        Arc::new(Connection::new(id, transport, client, peer.address, peer.protection))
+        Arc::new(Connection::new(id, transport, client, peer.address))
     }
 
     /// Authenticates a request within [`Limits::authentication_timeout`] (AUTH-02).

@@ -10,19 +10,8 @@ pub struct Peer {
     /// The client's address. Behind a trusted proxy that reports it, this is the address that the proxy saw. Otherwise
     /// it can be the address of a proxy or a NAT gateway.
     pub address: SocketAddr,
-    /// How the connection to the listener is protected.
-    pub protection: Protection,
     /// The client's certificate chain, leaf first. The listener or a trusted proxy has verified that the client owns
     /// the private key. A resumed TLS session has the certificates of the original handshake, so check each time
     /// whether they are still valid.
     pub certificates: Option<Arc<[CertificateDer<'static>]>>,
-}
-
-/// How a connection to the listener is protected.
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub enum Protection {
-    /// Plain text: anyone on the network path can read and change the traffic.
-    Plain,
-    /// TLS, terminated by the listener.
-    Tls,
 }

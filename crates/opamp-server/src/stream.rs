@@ -1,7 +1,8 @@
 //! The byte stream of a connection.
 
-use std::{pin::Pin, time::Duration};
+use std::{io, pin::Pin, time::Duration};
 
+use opamp::memory::OverBudget;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader, copy_buf, sink},
     time::timeout,
@@ -16,7 +17,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for S {}
 
-/// A socket whose writes fail with [`std::io::ErrorKind::TimedOut`] if the peer reads nothing for too long.
+/// A socket whose writes fail with [`io::ErrorKind::TimedOut`] if the peer reads nothing for too long.
 pub type TimedSocket<S> = Pin<Box<TimeoutWriter<S>>>;
 
 /// Limits the time that each write to a socket may wait. This covers all protocols on top of it.
@@ -26,16 +27,16 @@ pub fn with_write_timeout<S: AsyncWrite>(socket: S, limit: Duration) -> TimedSoc
     Box::pin(socket)
 }
 
-/// Returns a stream for [`first_byte`]. Longer reads bypass its buffer.
-pub fn peekable<S: Stream>(stream: S) -> BufReader<S> {
-    BufReader::with_capacity(1, stream)
-}
-
 /// Waits for the next byte, and leaves it in the stream. Returns `None` if the connection has ended.
 ///
 /// hyper and rustls allocate their buffers at once. A silent connection waits here instead, and needs none.
 pub async fn first_byte<S: Stream>(stream: &mut BufReader<S>) -> Option<u8> {
     stream.fill_buf().await.ok()?.first().copied()
+}
+
+/// Returns whether a stream has failed because its client cannot pay for its buffers.
+pub fn is_over_budget(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.downcast_ref::<OverBudget>().is_some())
 }
 
 /// Closes a stream gracefully: shuts down the write side, then reads until the peer has closed its side, too.

@@ -1,7 +1,8 @@
 //! Recognises a minor change of a status.
 //!
 //! A change is minor if it affects only texts, sizes and hashes from the agent's reports. An agent can change these in
-//! each message, so the writer lets them wait.
+//! each message, so the writer lets them wait. This includes all of `status.health`: only the condition `Healthy` is
+//! urgent. A field that a verdict of a rollout reads must not be minor.
 
 use opamp::offers::OfferKind;
 use serde_json::Value;

@@ -4,7 +4,7 @@
 //! the help of [`conditions`] and [`offers`]. [`disconnected`] has the changes that the leader makes after the agent has
 //! left, and [`from_status`] reads back what a previous process knew.
 //!
-//! A new field of the status starts in `opamp_operator_api::agent::AgentStatus`, and gets its value in [`render`].
+//! For a new field, follow "How to add a field to the status of an Agent" in `docs/architecture.md`.
 
 pub mod commands;
 pub mod conditions;

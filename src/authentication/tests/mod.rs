@@ -14,7 +14,7 @@ use fake_api_server::ApiServer;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use opamp_operator_api::agent_fleet::AgentFleet;
 use opamp_operator_core::fleets::{AnonymousNamespaces, FleetEntry, Policy, fleet::Offering};
-use opamp_server::{ConnectionRefusal, Peer, Protection, now};
+use opamp_server::{ConnectionRefusal, Peer, now};
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Value, json};
@@ -132,7 +132,7 @@ struct TestClient {
 
 impl TestClient {
     fn from(address: [u8; 4]) -> Self {
-        let peer = Peer { address: (address, 4711).into(), protection: Protection::Tls, certificates: None };
+        let peer = Peer { address: (address, 4711).into(), certificates: None };
         Self { headers: HeaderMap::new(), peer }
     }
 

@@ -12,10 +12,10 @@ use opamp_server::CloseReason;
 use serde_json::json;
 
 use super::{
-    bench::{Agent, OWN, Replica, Socket, WRITE_DELAY, advance, fleet, namespace_of, new_uid, offered, settled},
     certificate_authority::{Leader, holder},
     credentials::{decide, edge, issued_to, next_year, principal, token, unavailable},
     fleets::FleetBuilder as _,
+    harness::{Agent, OWN, Replica, Socket, WRITE_DELAY, advance, fleet, namespace_of, new_uid, offered, settled},
 };
 use crate::agents::writer::tests::agent_objects::AgentObjects;
 

@@ -12,8 +12,8 @@ use opamp_operator_core::fleets::FleetEntry;
 use serde_json::json;
 
 use super::{
-    bench::{Agent, Replica, Socket, advance, namespace_of, new_uid, offered},
     credentials::{decide, manual, principal, token, unavailable},
+    harness::{Agent, Replica, Socket, advance, namespace_of, new_uid, offered},
 };
 use crate::agents::writer::tests::agent_objects::AgentObjects;
 

@@ -8,8 +8,8 @@ use opamp::{
 };
 
 use super::{
-    bench::{Agent, Replica, WRITE_DELAY, advance, new_uid},
     credentials::{decide, edge, issued_to, manual, next_year, token},
+    harness::{Agent, Replica, WRITE_DELAY, advance, new_uid},
 };
 use crate::authentication::{audit::AccessOutcome, tests::CapturedLog};
 

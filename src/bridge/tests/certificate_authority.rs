@@ -13,7 +13,7 @@ use opamp::InstanceUid;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, KeyPair};
 
-use super::bench::Replica;
+use super::harness::Replica;
 use crate::{
     bridge::{SubmitCertificateRequest, submission_queue::CertificateSubmission},
     certificates::{

@@ -8,8 +8,8 @@ use opamp_server::now;
 use serde_json::{Value, json};
 
 use super::{
-    bench::{Agent, Replica, Socket, advance},
     credentials::{edge, token},
+    harness::{Agent, Replica, Socket, advance},
 };
 
 const PAST: &str = "2020-01-01T12:00:00.5Z";

@@ -10,8 +10,8 @@ use opamp_operator_api::{
 use opamp_operator_core::revisions::revision::ContentOrigin;
 
 use super::{
-    bench::{Agent, Replica, Socket, advance, fleet, offered},
     fleets::{FleetBuilder as _, with_file},
+    harness::{Agent, Replica, Socket, advance, fleet, offered},
 };
 
 fn offering(text: &str, template: TemplateMode) -> Replica {

@@ -8,13 +8,13 @@ use opamp::{
     session::{Channel, ConnectionId},
 };
 use opamp_operator_api::condition::ConditionType;
-use opamp_server::{Agents as _, Connection, ConnectionTransport, Protection, now};
+use opamp_server::{Agents as _, Connection, ConnectionTransport, now};
 use prost::Message as _;
 use serde_json::json;
 
 use super::{
-    bench::{Agent, Replica, advance, fleet, namespace_of},
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, advance, fleet, namespace_of},
 };
 use crate::{
     agents::writer::{AgentViews as _, queue::Urgency},
@@ -60,8 +60,7 @@ fn disturb(bridge: &Bridge, uids: &[InstanceUid], number: u64) {
         let id = ConnectionId::new(1_000_000 + number * 1_000 + round);
         let transport = if round % 3 == 0 { ConnectionTransport::Http } else { ConnectionTransport::WebSocket };
         let remote = ([10, 0, 0, 7], 40_000).into();
-        let connection =
-            Arc::new(Connection::new(id, transport, Arc::new(Principal::anonymous()), remote, Protection::Plain));
+        let connection = Arc::new(Connection::new(id, transport, Arc::new(Principal::anonymous()), remote));
         for uid in uids {
             let mut agent = Agent::of(*uid);
             for message in [agent.report(), agent.about(b"x", State::Failed, "no"), agent.heartbeat()] {

@@ -10,8 +10,8 @@ use opamp_server::now;
 use proptest::prelude::*;
 
 use super::{
-    bench::{Agent, OWN, Replica, Socket, advance, fleet, new_uid, settled, text},
     fleets::FleetBuilder as _,
+    harness::{Agent, OWN, Replica, Socket, advance, fleet, new_uid, settled, text},
 };
 use crate::agents::retention::surplus_objects;
 

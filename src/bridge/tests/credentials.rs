@@ -21,8 +21,8 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use super::{
-    bench::{Replica, fleet, namespace_of},
     fleets::FleetBuilder as _,
+    harness::{Replica, fleet, namespace_of},
 };
 use crate::{
     authentication::principal::{Principal, Proof, SecretDigest},

@@ -11,8 +11,8 @@ use opamp_operator_core::{fleets::FleetEntry, revisions::revision::ContentOrigin
 use serde_json::json;
 
 use super::{
-    bench::{Agent, Replica, advance, asks_for_all, fleet, offered, text},
     fleets::{FleetBuilder as _, with_file},
+    harness::{Agent, Replica, advance, asks_for_all, fleet, offered, text},
 };
 
 const MANAGED: &str = "metadata:\n  labels:\n    opentelemetry.io/opamp-managed: \"true\"\n";

@@ -10,9 +10,9 @@ use opamp_operator_api::custom_capability::CustomCapability;
 use opamp_operator_core::fleets::FleetEntry;
 
 use super::{
-    bench::{Agent, Replica, fleet},
     credentials::manual,
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, fleet},
 };
 
 const PAUSE: &str = "io.opentelemetry.pause";

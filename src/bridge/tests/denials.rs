@@ -10,8 +10,8 @@ use opamp_operator_core::fleets::FleetEntry;
 use opamp_server::CloseReason;
 
 use super::{
-    bench::{Agent, Replica, new_uid, offered, settled},
     credentials::{decide, edge, issued_to, next_year, token},
+    harness::{Agent, Replica, new_uid, offered, settled},
 };
 use crate::authentication::principal::Principal;
 

@@ -10,8 +10,8 @@ use opamp_operator_core::{fleets::FleetEntry, revisions::connection_settings::to
 use serde_json::{Value, json};
 
 use super::{
-    bench::{Agent, Replica, fleet},
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, fleet},
 };
 
 /// The capabilities for own traces, own metrics, own logs, OpAMP and other destinations.

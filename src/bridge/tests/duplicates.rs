@@ -6,9 +6,9 @@ use opamp::messages::RemoteConfigStatuses as State;
 use opamp_operator_api::condition::ConditionType;
 
 use super::{
-    bench::{Agent, Replica, WRITE_DELAY, advance, asks_for_all, fleet, new_uid, offered},
     credentials::{edge, issued_to, next_year, token},
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, WRITE_DELAY, advance, asks_for_all, fleet, new_uid, offered},
 };
 
 fn replica() -> Replica {

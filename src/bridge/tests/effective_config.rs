@@ -19,7 +19,7 @@ use opamp_operator_core::{
     fleets::{AnonymousNamespaces, FleetEntry, Policy, fleet::Offering},
     revisions::revision::SecretContent,
 };
-use opamp_server::{Agents as _, Connection, ConnectionTransport, Protection, now};
+use opamp_server::{Agents as _, Connection, ConnectionTransport, now};
 use prost::Message as _;
 use serde_json::json;
 
@@ -85,8 +85,7 @@ impl Bench {
         let bridge = Bridge::new(settings, dependencies, SessionMetrics::default());
         let remote = ([127, 0, 0, 1], 9).into();
         let (id, transport) = (ConnectionId::new(1), ConnectionTransport::WebSocket);
-        let socket =
-            Arc::new(Connection::new(id, transport, Arc::new(Principal::anonymous()), remote, Protection::Plain));
+        let socket = Arc::new(Connection::new(id, transport, Arc::new(Principal::anonymous()), remote));
         Self { bridge, fleet_cache, texts, socket, uid: InstanceUid::generate(), sent_messages: 0 }
     }
 

@@ -10,8 +10,8 @@ use opamp_operator_api::condition::ConditionType;
 use prost::Message as _;
 
 use super::{
-    bench::{Agent, Replica, advance, fleet, new_uid, text},
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, advance, fleet, new_uid, text},
     settings::{able, about, by_token, plain, settings},
 };
 

@@ -12,8 +12,8 @@ use opamp_server::CloseReason;
 use serde_json::json;
 
 use super::{
-    bench::{Agent, Replica, WRITE_DELAY, advance, new_uid, offered, settled},
     credentials::{TOKEN, edge, identity_of, issued_to, next_year, principal, token},
+    harness::{Agent, Replica, WRITE_DELAY, advance, new_uid, offered, settled},
 };
 use crate::agents::writer::tests::agent_objects::AgentObjects;
 

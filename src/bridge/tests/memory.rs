@@ -12,9 +12,9 @@ use opamp_operator_core::{fixtures::fleet, fleets::FleetEntry};
 use opamp_server::AuthenticatedClient as _;
 
 use super::{
-    bench::{Agent, MEMORY, Replica, advance, offered, text},
     credentials::{principal, token},
     fleets::FleetBuilder as _,
+    harness::{Agent, MEMORY, Replica, advance, offered, text},
 };
 
 /// Returns a fleet that admits the token of its namespace.

@@ -4,7 +4,6 @@
 mod access;
 mod approval;
 mod audit;
-mod bench;
 mod certificate_authority;
 mod commands;
 mod components;
@@ -19,6 +18,7 @@ mod duplicates;
 mod effective_config;
 mod fleets;
 mod gateways;
+mod harness;
 mod identities;
 mod memory;
 mod moves;

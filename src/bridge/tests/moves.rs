@@ -4,8 +4,8 @@ use opamp_operator_api::condition::ConditionType;
 use serde_json::json;
 
 use super::{
-    bench::{Agent, OWN, Replica, fleet, namespace_of, text},
     fleets::FleetBuilder as _,
+    harness::{Agent, OWN, Replica, fleet, namespace_of, text},
 };
 
 #[tokio::test(start_paused = true)]

@@ -6,8 +6,8 @@ use opamp::messages::{AgentToServer, RemoteConfigStatuses as State};
 use opamp_operator_api::condition::ConditionType;
 
 use super::{
-    bench::{Agent, Replica, WRITE_DELAY, advance, asks_for_all, fleet, offered, patches, text},
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, WRITE_DELAY, advance, asks_for_all, fleet, offered, patches, text},
     requests::asking,
 };
 

@@ -28,8 +28,8 @@ use opamp_operator_core::{
 use serde_json::json;
 
 use super::{
-    bench::{Agent, Replica, Socket, advance, fleet, offered, text},
     fleets::{FleetBuilder as _, with_file},
+    harness::{Agent, Replica, Socket, advance, fleet, offered, text},
 };
 
 const TOKEN: &str = "canary-5c1e0b77";

@@ -6,8 +6,8 @@ use opamp_operator_api::{condition::ConditionType, pod::PodReference};
 use opamp_operator_core::fleets::FleetEntry;
 
 use super::{
-    bench::{Agent, Replica, Socket, new_uid},
     credentials::{issued_to, principal},
+    harness::{Agent, Replica, Socket, new_uid},
     settings::{plain, settings, silent},
 };
 use crate::authentication::principal::{Principal, Proof};

@@ -7,8 +7,8 @@ use opamp::messages::RemoteConfigStatuses as State;
 use serde_json::json;
 
 use super::{
-    bench::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, offered, settled},
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, offered, settled},
 };
 
 fn edge() -> Vec<opamp_operator_core::fleets::FleetEntry> {

@@ -19,10 +19,10 @@ use rcgen::KeyPair;
 use serde_json::json;
 
 use super::{
-    bench::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, new_uid},
     certificate_authority::{Leader, csr, holder},
     credentials::principal,
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, new_uid},
     settings::{SERVED, able, about, by_token, certificate_issued, edge, settings, shown},
 };
 use crate::{

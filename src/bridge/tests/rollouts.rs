@@ -12,8 +12,8 @@ use opamp_operator_core::{
 };
 
 use super::{
-    bench::{Agent, Replica, advance, fleet, offered, patches},
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, advance, fleet, offered, patches},
 };
 
 const MOST: Threshold = Threshold::Below(u64::MAX);

@@ -13,8 +13,8 @@ use opamp_operator_core::{
 };
 
 use super::{
-    bench::{Agent, Replica, fleet, offered},
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, fleet, offered},
     settings::{able, about, by_token, plain, settings},
 };
 

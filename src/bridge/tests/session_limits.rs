@@ -10,9 +10,9 @@ use opamp_server::{Agents as _, now};
 use prost::Message as _;
 
 use super::{
-    bench::{Agent, Replica, advance, asks_for_all, fleet, new_uid},
     credentials::{self, principal, token, unavailable},
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, advance, asks_for_all, fleet, new_uid},
 };
 use crate::authentication::principal::Principal;
 

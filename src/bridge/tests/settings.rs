@@ -27,10 +27,10 @@ use rcgen::KeyPair;
 use serde_json::json;
 
 use super::{
-    bench::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, offered},
     certificate_authority::{Leader, csr, holder},
     credentials::principal,
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, Socket, WRITE_DELAY, advance, fleet, offered},
 };
 use crate::certificates::csr::CertificateRequest;
 

@@ -7,8 +7,8 @@ use opamp_operator_api::condition::ConditionType;
 use opamp_operator_core::fleets::fleet::Offering;
 
 use super::{
-    bench::{Agent, OWN, Replica, WRITE_DELAY, advance, fleet, namespace_of, patches, text},
     fleets::FleetBuilder as _,
+    harness::{Agent, OWN, Replica, WRITE_DELAY, advance, fleet, namespace_of, patches, text},
 };
 
 /// Returns the first report of an agent that sends its description later.

@@ -6,8 +6,8 @@ use opamp::messages::RemoteConfigStatuses as State;
 use opamp_operator_api::condition::ConditionType;
 
 use super::{
-    bench::{Agent, Replica, advance, fleet, new_uid, offered, patches, settled},
     fleets::FleetBuilder as _,
+    harness::{Agent, Replica, advance, fleet, new_uid, offered, patches, settled},
 };
 
 fn edge() -> Vec<opamp_operator_core::fleets::FleetEntry> {

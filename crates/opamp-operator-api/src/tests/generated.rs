@@ -21,7 +21,7 @@ fn assert_up_to_date(path: &str, expected: &str) {
         fs::write(&file, expected).unwrap();
     }
     let found = fs::read_to_string(&file).unwrap_or_default();
-    assert!(found == expected, "{path} is out of date; regenerate it with {UPDATE}=1");
+    assert!(found == expected, "{path} is out of date; run make generate");
 }
 
 #[test]

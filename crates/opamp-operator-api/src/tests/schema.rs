@@ -167,7 +167,8 @@ fn only_observed_generation_has_a_schema_default() {
 fn only_listed_fields_are_booleans() {
     assert_everywhere(|place| {
         let listed = BOOLEANS.iter().any(|(path, _)| place.path.ends_with(path));
-        (place.schema["type"] == "boolean" && !listed).then(|| "is a boolean".to_owned())
+        (place.schema["type"] == "boolean" && !listed)
+            .then(|| "is a boolean; use an enum, or list it in BOOLEANS with a reason".to_owned())
     });
 }
 

@@ -216,7 +216,7 @@ pub struct RevisionSummary {
     pub fleet_uid: Arc<str>,
     /// The fleet's rollout epoch when it assigned the revision.
     pub rollout_epoch: i64,
-    /// When the fleet assigned the revision, or when the agent last restarted or got a withheld part of it.
+    /// The latest of these times: the assignment, the last restart, and the last change of a prerequisite.
     pub undisturbed_since: Timestamp,
     /// Whether the agent was unhealthy before it got the revision.
     pub was_unhealthy: bool,
@@ -267,6 +267,12 @@ impl AgentSummary {
             return false;
         }
         now.duration_since(connected.since) < period
+    }
+
+    /// Returns whether the agent reports that it is unhealthy. One that reports nothing is not.
+    #[must_use]
+    pub fn is_unhealthy(&self) -> bool {
+        self.healthy.as_ref().is_some_and(ConditionSummary::is_false)
     }
 
     /// Returns whether a user has denied or revoked the agent.

@@ -14,6 +14,9 @@ use super::offer_kinds::prerequisites;
 use crate::{fleets::FleetEntry, revisions::revision::RevisionHash};
 
 /// The revision that a fleet offers to an agent.
+///
+/// The status stores it as an [`AssignedRevision`], and the leader reads that as a
+/// [`RevisionSummary`](crate::agent_summary::RevisionSummary).
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct OfferedRevision {
     /// The first 10 hex digits of the revision's hash.

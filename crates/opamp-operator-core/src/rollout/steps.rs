@@ -1,10 +1,7 @@
 //! Chooses the agents of the next step.
 
 use jiff::{SignedDuration, Timestamp};
-use opamp_operator_api::{
-    condition::ConditionStatus,
-    rollout::{RolloutStatus, RolloutStep},
-};
+use opamp_operator_api::rollout::{RolloutStatus, RolloutStep};
 
 use crate::rollout::{affected_agents::AffectedAgent, order::Threshold};
 
@@ -69,10 +66,9 @@ pub(super) fn substitute(rollout: &RolloutStatus, affected: &[AffectedAgent], no
     if !may_grow || !is_decided || rollout.selector.is_some() || are_most_reconnecting(affected, now) {
         return None;
     }
-    let healthy = affected.iter().filter(|AffectedAgent { agent, error, .. }| {
-        let is_unhealthy = agent.healthy.as_ref().is_some_and(|health| health.status == ConditionStatus::False);
-        agent.is_connected() && error.is_none() && !is_unhealthy
-    });
+    let healthy = affected
+        .iter()
+        .filter(|AffectedAgent { agent, error, .. }| agent.is_connected() && error.is_none() && !agent.is_unhealthy());
     let first = healthy.map(|member| member.position(rollout)).min()?;
     Some(Threshold::up_to(first)).filter(|threshold| *threshold > Threshold::of(rollout))
 }

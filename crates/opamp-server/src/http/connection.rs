@@ -19,7 +19,10 @@ use opamp::{
     time::TokenBucket,
 };
 use parking_lot::Mutex;
-use tokio::time::{sleep_until, timeout};
+use tokio::{
+    io::BufReader,
+    time::{sleep_until, timeout},
+};
 use tokio_util::io::InspectReader;
 use tower::ServiceExt as _;
 
@@ -32,7 +35,7 @@ use crate::{
     message_buffer::StoreError,
     peer::Peer,
     proxies::CertificateHeader,
-    stream::{Stream, first_byte, linger, peekable},
+    stream::{Stream, first_byte, linger},
     tls::TlsBuffers,
     websocket::{self, Admission},
 };
@@ -173,7 +176,8 @@ impl HttpConnection {
 pub async fn serve<S: Stream>(stream: S, connection: Arc<HttpConnection>) {
     let shared = &connection.shared;
     let _open = shared.metrics.count_connection(ConnectionTransport::Http);
-    let mut stream = peekable(stream);
+    // Only the first byte passes through this buffer, so it is empty when the connection is upgraded.
+    let mut stream = BufReader::with_capacity(1, stream);
     let first = tokio::select! {
         biased;
         first = timeout(shared.limits.head_timeout, first_byte(&mut stream)) => first,
@@ -211,7 +215,8 @@ async fn run_hyper<S: Stream>(stream: &mut S, first_byte: u8, connection: &Arc<H
         connection.shared.router.clone().oneshot(request)
     });
     // A client may close its write side after a `POST`, and still wait for the response. After a `GET`, it has given up
-    // its WebSocket, and must leave the queue of handshakes.
+    // its WebSocket, and must leave the queue of handshakes. hyper has one setting for the connection, so the first
+    // request decides.
     let allows_half_close = first_byte != b'G';
     let mut hyper = http1::Builder::new()
         .header_read_timeout(None)

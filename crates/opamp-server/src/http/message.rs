@@ -86,7 +86,7 @@ async fn read(mut body: Body, account: &MemoryAccount, limit: usize) -> Result<M
     }
     let mut stored = MessageBuffer::new(account, limit);
     while let Some(frame) = body.frame().await {
-        stored.append(&frame?.into_data().unwrap_or_default())?;
+        stored.append(&frame.map_err(Rejection::of_body)?.into_data().unwrap_or_default())?;
     }
     Ok(stored)
 }

@@ -1,10 +1,16 @@
 //! Error responses.
 
+use std::{error::Error as _, iter::successors};
+
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};
+use opamp::memory::OverBudget;
 use tokio_tungstenite::tungstenite::{self, error::ProtocolError};
 
-use crate::{agents::ConnectionRefusal, message_buffer::StoreError, metrics::HandshakeOutcome, proxies::HeaderError};
+use crate::{
+    agents::ConnectionRefusal, message_buffer::StoreError, metrics::HandshakeOutcome, proxies::HeaderError,
+    stream::is_over_budget,
+};
 
 /// Why the server rejects a request. The text is the body of the response (AMB-21).
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +36,7 @@ pub enum Rejection {
     /// The client is not authenticated or not allowed (AUTH-03).
     #[error(transparent)]
     Refused(#[from] ConnectionRefusal),
-    /// The body is too large, before or after decompression, or newer messages needed its memory.
+    /// The body is too large, before or after decompression, or the share of its client is used up.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The body did not arrive in time.
@@ -38,7 +44,7 @@ pub enum Rejection {
     SlowBody,
     /// The connection ended before the body was complete, or the framing is wrong.
     #[error("the body is incomplete")]
-    BrokenBody(#[from] axum::Error),
+    BrokenBody(#[source] axum::Error),
     /// The server does not support this encoding. RFC 9110 §8.4 defines several.
     #[error("Content-Encoding must be gzip or identity")]
     UnknownCoding,
@@ -77,6 +83,15 @@ impl Rejection {
             tungstenite::Error::Protocol(ProtocolError::MissingSecWebSocketVersionHeader) => Self::WebSocketVersion,
             error => Self::Handshake(Box::new(error)),
         }
+    }
+
+    /// Converts the error of a body. The stream below it fails if its client has no memory left.
+    pub fn of_body(error: axum::Error) -> Self {
+        let mut causes = successors(error.source(), |&cause| cause.source());
+        if causes.any(|cause| cause.downcast_ref().is_some_and(is_over_budget)) {
+            return StoreError::from(OverBudget).into();
+        }
+        Self::BrokenBody(error)
     }
 
     /// Returns the status code (AMB-21, AMB-22, AUTH-03, THR-04).

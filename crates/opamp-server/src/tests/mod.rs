@@ -33,7 +33,7 @@ use tokio::{
 use self::client::Client;
 use super::{
     Agents, AuthenticatedClient, Connection, ConnectionAction, ConnectionRefusal, Endpoint, Exchange, Limits,
-    ListenerMetrics, Peer, Protection, Proxies, accept::serve, listener_state::ListenerState,
+    ListenerMetrics, Peer, Proxies, accept::serve, listener_state::ListenerState,
 };
 use crate::message_buffer::MessageBuffer;
 
@@ -226,7 +226,7 @@ pub(super) fn endpoint() -> Endpoint {
 
 /// Returns a sample peer.
 pub(super) fn peer() -> Peer {
-    Peer { address: ([192, 0, 2, 1], 40_000).into(), protection: Protection::Plain, certificates: None }
+    Peer { address: ([192, 0, 2, 1], 40_000).into(), certificates: None }
 }
 
 /// Returns how much the clock has advanced since then.

@@ -4,6 +4,7 @@ use std::{
     time::Duration,
 };
 
+use opamp::{memory::MemoryBudget, shares::ShareKey};
 use rustls::{
     AlertDescription, ClientConfig, Error, HandshakeKind, ProtocolVersion, SignatureScheme, client::ResolvesClientCert,
     crypto::aws_lc_rs, sign::CertifiedKey, version::TLS13,
@@ -16,7 +17,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
-    Harness, Limits, Protection, Proxies,
+    Harness, Limits, Proxies,
     authorities::{Authority, Issued, NAME, Trust, versions},
     client::{Client, Frame},
     endpoint, passed, peer,
@@ -103,7 +104,7 @@ async fn both_transports_work_over_tls_1_2_and_1_3() {
             assert_eq!(poll.post(&[], b"report").await.body, b"re: report");
         }
         for (peer, _) in secured.harness.take_authentications() {
-            assert_eq!((peer.protection, peer.certificates.is_none()), (Protection::Tls, true));
+            assert!(peer.certificates.is_none());
         }
     }
 }
@@ -349,4 +350,20 @@ async fn ignores_the_tls_client_certificate_of_a_certificate_forwarding_proxy() 
     let own = secured.authority.for_client(7);
     assert_eq!(secured.client(Some(&own)).await.post(&[], b"report").await.status, 200);
     assert!(secured.harness.take_authentications()[0].0.certificates.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_without_memory_for_a_record_is_told_to_retry_later() {
+    // The budget has room for the connection, but not for a full record.
+    let memory = MemoryBudget::new(70_000);
+    let secured = TlsHarness::with(Proxies::default(), Limits { memory: memory.clone(), ..Limits::default() });
+    let mut socket = secured.client(None).await;
+    socket.upgrade().await;
+    let taken = memory.account(ShareKey::default()).reserve(35_000).unwrap();
+    socket.send(&[1; 16_000]).await;
+    assert_eq!(socket.receive().await, Frame::Close(Some(1013)));
+    drop((socket, taken));
+    secured.harness.emptied_in_time().await;
+
+    assert_eq!(secured.client(None).await.post(&[], &[1; 16_000]).await.status, 503);
 }

@@ -114,21 +114,37 @@ fn server_keeps_at_most_one_record_for_a_client_that_does_not_read() {
 }
 
 #[test]
-fn client_pays_for_a_large_record_until_rustls_has_freed_it() {
+fn client_pays_for_all_that_rustls_keeps_on_the_heap() {
+    type Records = fn(&mut RecordClient) -> Vec<u8>;
+    let cases: [(&str, Records, usize); 4] = [
+        ("unread plaintext", |client| client.encrypt(&[1; 16 << 10]), 10),
+        ("half a record", |client| client.encrypt(&[1; 16 << 10])[..12_000].to_vec(), 0),
+        ("a byte after a large record", |client| [client.encrypt(&[1; 16 << 10]), vec![23]].concat(), 16 << 10),
+        ("many tiny records", |client| (0..800).flat_map(|_| client.encrypt(b"x")).collect(), 1),
+    ];
+    for (case, records, plaintext_bytes) in cases {
+        let (mut client, mut server) = connect(&TLS13);
+        let account = MemoryBudget::unlimited().account(ShareKey::default());
+        server.buffers().charge_to(&account);
+        let records = records(&mut client);
+        client.send_bytes(&records);
+        let mut plaintext = vec![0; plaintext_bytes];
+        let ((), kept) = input_cost::kept_memory(|| {
+            server.read_exact(&mut plaintext).now_or_never().unwrap().unwrap();
+            let _ = server.read_u8().now_or_never();
+        });
+        // The rest is for the entries of the budget itself.
+        assert!(kept <= account.used() + 1_000, "{case}: keeps {kept} bytes, pays for {}", account.used());
+    }
+}
+
+#[test]
+fn client_pays_nothing_after_rustls_has_returned_a_large_record() {
     let (mut client, mut server) = connect(&TLS13);
     let account = MemoryBudget::unlimited().account(ShareKey::default());
     server.buffers().charge_to(&account);
-    let records = [client.encrypt(&[1; 16 << 10]), client.encrypt(b"next")].concat();
-    let (last_byte, start) = records.split_last().unwrap();
-
-    client.send_bytes(start);
-    server.read_exact(&mut [0; 10]).now_or_never().unwrap().unwrap();
-    assert!(account.used() >= 28 << 10, "the record and its unread plaintext: {}", account.used());
-    assert_eq!(read(&mut server).0.len(), (16 << 10) - 10);
-    assert!(account.used() >= 16 << 10, "the next record keeps the buffer: {}", account.used());
-
-    client.send_bytes(&[*last_byte]);
-    assert_eq!(read(&mut server).0, b"next");
+    client.send(&[1; 16 << 10]);
+    assert_eq!(read(&mut server).0.len(), 16 << 10);
     assert_eq!(account.used(), 0);
 }
 

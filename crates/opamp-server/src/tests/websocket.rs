@@ -342,3 +342,20 @@ fn idle_websocket_keeps_no_memory_of_large_messages() {
     // tungstenite alone would keep 32 kB. The rest of the limit is for the pipe.
     assert!(kept / CLIENTS < 5_500, "{} bytes", kept / CLIENTS);
 }
+
+#[tokio::test(start_paused = true)]
+async fn pong_that_waits_behind_a_slow_push_still_counts() {
+    let mut harness = Harness::new(Limits::default());
+    let (mut client, connection) = harness.reported().await;
+    assert_eq!(client.receive().await, Frame::Ping(vec![]));
+    *harness.agents.tail.lock() = Some(vec![7; 1 << 20].into());
+    connection.wake();
+    sleep(Duration::from_secs(1)).await;
+    client.frame(0x8a, b"").await;
+    // The header of the frame, the OpAMP header, "push" and the tail.
+    for part in vec![0; 10 + 1 + 4 + (1 << 20)].chunks_mut(128 << 10) {
+        sleep(Duration::from_secs(5)).await;
+        client.0.read_exact(part).await.unwrap();
+    }
+    assert_eq!(client.receive().await, Frame::Ping(vec![]), "not a Close frame");
+}

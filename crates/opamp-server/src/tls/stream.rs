@@ -1,4 +1,7 @@
-//! A connection protected by TLS, and the limits on what rustls keeps for it.
+//! A connection protected by TLS, within the memory budget.
+//!
+//! The peer decides how much rustls holds, and for how long. So rustls gets one record at a time, and the client pays
+//! for that record. The tests in `tests/tls_buffers.rs` compare the payment with the heap.
 
 use std::{
     io::{Error, ErrorKind, IoSlice, Result},
@@ -25,88 +28,43 @@ const INCOMPLETE_DATA_BYTES: usize = 20 << 10;
 /// A record up to this size is part of what each connection pays. So a client without memory can still send heartbeats.
 const FREE_RECORD_BYTES: usize = 2 << 10;
 
-/// The stream below rustls. It fails if rustls reads too much without a result.
-pub struct Ciphertext<S> {
-    pub stream: S,
-    /// The bytes that rustls has read since its last result.
-    incomplete_bytes: usize,
-    /// The highest value of `incomplete_bytes` since rustls has last freed its buffers.
-    peak_bytes: usize,
-    position: RecordPosition,
-}
+/// The header of a record has the type, the version and the length (RFC 8446 §5.1).
+const HEADER_BYTES: usize = 5;
 
-/// The position in the records of the peer. rustls frees its buffers only between two records, and does not tell when.
-#[derive(Default)]
-struct RecordPosition {
-    /// The start of a header whose rest has not arrived.
-    header: Vec<u8>,
-    missing_payload: usize,
-}
-
-/// The stream above rustls. Its client pays for the buffers of rustls, because the peer decides how long they stay.
+/// The stream above rustls.
 pub struct TlsConnection<S> {
     /// Boxed, because it has more than a kilobyte, and a future reserves space for every move of it.
     stream: Box<TlsStream<Ciphertext<S>>>,
     buffers: Arc<TlsBuffers>,
 }
 
-/// Pays for the bytes that rustls holds while it waits for the peer, once the client is authenticated.
+/// Pays for the bytes that rustls holds, once the client is authenticated.
 #[derive(Default)]
-pub struct TlsBuffers(Mutex<Option<PaidBuffers>>);
+pub struct TlsBuffers(Mutex<Option<Reservation>>);
 
-struct PaidBuffers {
-    incoming: Reservation,
-    outgoing: Reservation,
+/// The stream below rustls. A read ends with its record, and fails if rustls has read too much without a result.
+pub struct Ciphertext<S> {
+    pub stream: S,
+    /// The start of a header whose rest has not arrived.
+    header: Vec<u8>,
+    /// The missing bytes of the current record.
+    missing_payload: usize,
+    held: Held,
 }
 
-impl TlsBuffers {
-    /// Makes this client pay from now on. The connection fails if the client cannot pay.
-    pub fn charge_to(&self, account: &MemoryAccount) {
-        *self.0.lock() = Some(PaidBuffers { incoming: account.empty(), outgoing: account.empty() });
-    }
-
-    fn resize(&self, direction: fn(&mut PaidBuffers) -> &mut Reservation, bytes: usize) -> Result<()> {
-        match self.0.lock().as_mut().map(direction) {
-            // Most calls change nothing, and must not lock the budget.
-            Some(reservation) if reservation.bytes() != bytes => {
-                reservation.resize_in_transit(bytes).map_err(Error::other)
-            }
-            Some(_) | None => Ok(()),
-        }
-    }
-}
-
-impl<S> Ciphertext<S> {
-    pub fn new(stream: S) -> Self {
-        Self { stream, incomplete_bytes: 0, peak_bytes: 0, position: RecordPosition::default() }
-    }
-}
-
-impl RecordPosition {
-    fn advance(&mut self, mut bytes: &[u8]) {
-        loop {
-            let payload = self.missing_payload.min(bytes.len());
-            self.missing_payload -= payload;
-            let Some((byte, rest)) = bytes[payload..].split_first() else { return };
-            bytes = rest;
-            self.header.push(*byte);
-            // The type, the version and the length (RFC 8446 §5.1).
-            if let [_, _, _, high, low] = self.header[..] {
-                self.missing_payload = u16::from_be_bytes([high, low]).into();
-                self.header.clear();
-            }
-        }
-    }
-
-    fn is_between_records(&self) -> bool {
-        self.header.is_empty() && self.missing_payload == 0
-    }
+/// The received bytes that rustls holds.
+#[derive(Clone, Copy)]
+enum Held {
+    /// They have had no result yet.
+    Incomplete(usize),
+    /// They have become plaintext. rustls reads again only after it has freed them.
+    Decrypted(usize),
 }
 
 impl<S: Stream> TlsConnection<S> {
     /// Takes a stream whose handshake is complete.
     pub fn new(mut stream: TlsStream<Ciphertext<S>>) -> Self {
-        stream.get_mut().0.incomplete_bytes = 0;
+        stream.get_mut().0.record_result();
         Self { stream: Box::new(stream), buffers: Arc::default() }
     }
 
@@ -119,35 +77,115 @@ impl<S: Stream> TlsConnection<S> {
         Arc::clone(&self.buffers)
     }
 
-    /// Pays for what rustls has received. It keeps a record in one buffer, and its plaintext in another.
-    fn pay_for_incoming(&self) -> Result<()> {
-        let (ciphertext, _) = self.stream.get_ref();
-        self.buffers.resize(|paid| &mut paid.incoming, 2 * ciphertext.peak_bytes.saturating_sub(FREE_RECORD_BYTES))
+    /// Fails with [`OverBudget`](opamp::memory::OverBudget) if the client cannot pay for what rustls holds.
+    fn pay(&self) -> Result<()> {
+        let (ciphertext, tls) = self.stream.get_ref();
+        // rustls keeps a record in one buffer, and its plaintext in another.
+        let incoming = 2 * ciphertext.held.bytes().saturating_sub(FREE_RECORD_BYTES);
+        let outgoing = if tls.wants_write() { RECORD_BYTES } else { 0 };
+        self.buffers.resize(incoming + outgoing)
     }
 
-    /// Calls `write`, and pays for a record that the socket does not accept.
+    /// Calls `write`. Only a write that must wait fails for lack of memory, so a client can learn why it is refused.
     fn write<T>(
         &mut self,
         write: impl FnOnce(Pin<&mut TlsStream<Ciphertext<S>>>) -> Poll<Result<T>>,
     ) -> Poll<Result<T>> {
         let written = write(Pin::new(&mut *self.stream));
-        let has_unsent_record = self.stream.get_ref().1.wants_write();
-        self.buffers.resize(|paid| &mut paid.outgoing, if has_unsent_record { RECORD_BYTES } else { 0 })?;
+        let paid = self.pay();
+        if written.is_pending() {
+            paid?;
+        }
         written
+    }
+}
+
+impl TlsBuffers {
+    /// Makes this client pay from now on. The connection fails if the client cannot pay.
+    pub fn charge_to(&self, account: &MemoryAccount) {
+        let mut paid = self.0.lock();
+        let mut next = account.empty();
+        next.record(paid.as_ref().map_or(0, Reservation::bytes));
+        *paid = Some(next);
+    }
+
+    fn resize(&self, bytes: usize) -> Result<()> {
+        match &mut *self.0.lock() {
+            // Most calls change nothing, and must not lock the budget.
+            Some(paid) if paid.bytes() != bytes => paid.resize_in_transit(bytes).map_err(Error::other),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+impl Held {
+    fn bytes(self) -> usize {
+        match self {
+            Self::Incomplete(bytes) | Self::Decrypted(bytes) => bytes,
+        }
+    }
+}
+
+impl<S> Ciphertext<S> {
+    pub fn new(stream: S) -> Self {
+        Self { stream, header: Vec::new(), missing_payload: 0, held: Held::Incomplete(0) }
+    }
+
+    /// Records that rustls has completed the handshake, or has returned plaintext.
+    fn record_result(&mut self) {
+        self.held = Held::Decrypted(self.held.bytes());
+    }
+
+    /// Returns how many bytes the current header or payload lacks.
+    fn missing_bytes(&self) -> usize {
+        if self.missing_payload > 0 { self.missing_payload } else { HEADER_BYTES - self.header.len() }
+    }
+
+    /// Follows at most [`Self::missing_bytes`].
+    fn follow(&mut self, bytes: &[u8]) {
+        self.held = Held::Incomplete(self.held.bytes() + bytes.len());
+        if self.missing_payload > 0 {
+            self.missing_payload -= bytes.len();
+            return;
+        }
+        self.header.extend_from_slice(bytes);
+        if let [_, _, _, high, low] = self.header[..] {
+            self.missing_payload = u16::from_be_bytes([high, low]).into();
+            self.header.clear();
+        }
     }
 }
 
 impl<S: Stream> AsyncRead for TlsConnection<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
+        let filled_before = buffer.filled().len();
         let read = Pin::new(&mut *self.stream).poll_read(context, buffer);
-        let (ciphertext, _) = self.stream.get_mut();
-        if read.is_ready() {
-            ciphertext.incomplete_bytes = 0;
-        } else if ciphertext.position.is_between_records() {
-            ciphertext.peak_bytes = ciphertext.incomplete_bytes;
+        if buffer.filled().len() > filled_before {
+            self.stream.get_mut().0.record_result();
         }
-        self.pay_for_incoming()?;
+        if let Err(error) = self.pay() {
+            buffer.set_filled(filled_before);
+            return Poll::Ready(Err(error));
+        }
         read
+    }
+}
+
+impl<S: Stream> AsyncRead for Ciphertext<S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
+        if let Held::Decrypted(_) = self.held {
+            self.held = Held::Incomplete(0);
+        }
+        if self.held.bytes() > INCOMPLETE_DATA_BYTES {
+            return Poll::Ready(Err(Error::new(ErrorKind::InvalidData, "too much incomplete TLS data")));
+        }
+        let wanted = self.missing_bytes().min(buffer.remaining());
+        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(wanted));
+        ready!(Pin::new(&mut self.stream).poll_read(context, &mut part))?;
+        self.follow(part.filled());
+        let length = part.filled().len();
+        buffer.advance(length);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -174,21 +212,6 @@ impl<S: Stream> AsyncWrite for TlsConnection<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
         self.write(|stream| stream.poll_shutdown(context))
-    }
-}
-
-impl<S: Stream> AsyncRead for Ciphertext<S> {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
-        if self.incomplete_bytes > INCOMPLETE_DATA_BYTES {
-            return Poll::Ready(Err(Error::new(ErrorKind::InvalidData, "too much incomplete TLS data")));
-        }
-        let filled_before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        let bytes = &buffer.filled()[filled_before..];
-        self.position.advance(bytes);
-        self.incomplete_bytes += bytes.len();
-        self.peak_bytes = self.peak_bytes.max(self.incomplete_bytes);
-        Poll::Ready(Ok(()))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The times at which the server pings, pauses or closes one WebSocket. This module does no I/O.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::{connection::CloseReason, limits::Limits};
 
@@ -49,6 +49,16 @@ impl Deadlines {
     /// Records that bytes have arrived. Any byte proves that the client is alive.
     pub fn heard(&mut self, now: Instant) {
         self.liveness = Liveness::Heard(now);
+    }
+
+    /// Gives the client more time, because the server has not read for this long.
+    pub fn excuse(&mut self, busy: Duration) {
+        if let Liveness::Pinged(at) = &mut self.liveness {
+            *at += busy;
+        }
+        if let Some(message) = &mut self.message {
+            *message += busy;
+        }
     }
 
     /// Returns when to call [`Self::expire`].

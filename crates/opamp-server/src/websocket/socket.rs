@@ -12,7 +12,11 @@ use std::{
 
 use bytes::{Buf as _, Bytes};
 use futures::{SinkExt as _, StreamExt as _};
-use opamp::{frame::HEADER, memory::Reservation, session::Outbound};
+use opamp::{
+    frame::HEADER,
+    memory::{OverBudget, Reservation},
+    session::Outbound,
+};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio_tungstenite::{
     WebSocketStream,
@@ -32,7 +36,7 @@ use tokio_tungstenite::{
 use super::frame_tracker::FrameTracker;
 use crate::{
     message_buffer::{FREE_BYTES, StoreError},
-    stream::Stream,
+    stream::{Stream, is_over_budget},
 };
 
 /// The size of tungstenite's read buffer. It fills the buffer with zeros before each read; the default has 128 KiB.
@@ -75,6 +79,8 @@ pub enum ReceiveError {
 /// The stream below tungstenite. It fails before tungstenite allocates memory that the client cannot pay for.
 struct TrackedStream<S> {
     stream: S,
+    /// The bytes that hyper has read after the request. They come first.
+    early: Bytes,
     frames: FrameTracker,
     message_limit: usize,
     /// Pays for the buffers of tungstenite.
@@ -86,28 +92,18 @@ struct TrackedStream<S> {
 impl<S: Stream> Socket<S> {
     /// Takes a stream after its handshake. `early` are the bytes that the client has sent directly after its request.
     /// A message may have `message_limit` bytes in all its frames together.
-    pub async fn new(
-        stream: S,
-        early: Vec<u8>,
-        message_limit: usize,
-        memory: Reservation,
-    ) -> Result<Self, ReceiveError> {
-        let mut stream =
-            TrackedStream { stream, frames: FrameTracker::default(), message_limit, memory, received_bytes: 0 };
-        stream.follow(&early)?;
-        // These bytes become tungstenite's read buffer.
-        stream.frames.largest_message = stream.frames.largest_message.max(early.len());
-        stream.pay()?;
-        Ok(Self::over(stream, early).await)
+    pub async fn new(stream: S, early: Bytes, message_limit: usize, memory: Reservation) -> Self {
+        let frames = FrameTracker::default();
+        Self::over(TrackedStream { stream, early, frames, message_limit, memory, received_bytes: 0 }).await
     }
 
-    async fn over(stream: TrackedStream<S>, early: Vec<u8>) -> Self {
+    async fn over(stream: TrackedStream<S>) -> Self {
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BYTES)
             .write_buffer_size(0)
             .max_message_size(Some(stream.message_limit))
             .max_frame_size(Some(stream.message_limit));
-        Self(Box::new(WebSocketStream::from_partially_read(stream, early, Role::Server, Some(config)).await))
+        Self(Box::new(WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await))
     }
 
     /// Waits for the next bytes of the client. This method is cancel safe.
@@ -151,7 +147,7 @@ impl<S: Stream> Socket<S> {
         let mut stream = self.0.into_inner();
         stream.frames = FrameTracker::default();
         stream.memory.record(0);
-        Self::over(stream, Vec::new()).await
+        Self::over(stream).await
     }
 
     /// Sends a control frame.
@@ -218,6 +214,7 @@ impl<S> TrackedStream<S> {
 impl From<Error> for ReceiveError {
     fn from(error: Error) -> Self {
         match error {
+            Error::Io(error) if is_over_budget(&error) => Self::Store(OverBudget.into()),
             // An error of the tracked stream returns through tungstenite.
             Error::Io(error) => error.downcast().unwrap_or(Self::Lost),
             Error::Protocol(ProtocolError::ResetWithoutClosingHandshake) => Self::Lost,
@@ -237,7 +234,13 @@ impl<S: Stream> AsyncRead for TrackedStream<S> {
             return Poll::Pending;
         }
         let filled_before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        if self.early.is_empty() {
+            ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        } else {
+            let (next, rest) = self.early.split_at(self.early.len().min(buffer.remaining()));
+            buffer.put_slice(next);
+            self.early = Bytes::copy_from_slice(rest);
+        }
         Poll::Ready(self.follow(&buffer.filled()[filled_before..]).map_err(io::Error::other))
     }
 }

@@ -1,5 +1,6 @@
 //! The task of one WebSocket, from its upgrade to its end. It handles one event at a time, and writes all replies before
-//! it reads again. So it does no work for a peer that does not read.
+//! it reads again. So it does no work for a peer that does not read. No deadline runs while it handles an event: only
+//! the timeout of each write, and that after [`Connection::close`].
 
 use std::{io, pin::pin, sync::Arc};
 
@@ -98,13 +99,10 @@ pub fn spawn<S: Stream>(stream: S, early: Vec<u8>, admission: Admission, shared:
         awaits_pong: false,
     });
     let message_limit = shared.limits.message_bytes.saturating_add(LONGEST_HEADER);
-    let socket = Box::pin(Socket::new(stream, early, message_limit, memory.account().empty()));
+    let socket = Box::pin(Socket::new(stream, early.into(), message_limit, memory.account().empty()));
     let counted = shared.metrics.count_connection(ConnectionTransport::WebSocket);
     shared.tasks.spawn(async move {
-        let (socket, closure) = match socket.await {
-            Ok(socket) => websocket.serve(socket).await,
-            Err(error) => return websocket.record_closure(websocket.closure_after(&error)),
-        };
+        let (socket, closure) = websocket.serve(socket.await).await;
         Box::pin(websocket.end(socket, closure)).await;
         drop((open, memory, counted));
     });
@@ -179,8 +177,10 @@ impl WebSocket {
     async fn handle_signals<S: Stream>(&mut self, socket: &mut Socket<S>) -> Result<(), Closure> {
         if self.connection.take_wake() {
             let pending = || self.shared.agents.pending_messages(&self.connection, now());
+            let started = now().instant;
             let exchange = self.shared.turns.run(self.connection.share, pending).await;
             self.apply(exchange, socket).await?;
+            self.deadlines.excuse(now().instant - started);
         }
         if self.connection.take_ping() && !self.awaits_pong {
             self.awaits_pong = true;

@@ -38,8 +38,8 @@ use crate::{
 
 /// The maximum length in bytes of a status word or a component path.
 const WORD_LIMIT: usize = 96;
-/// The maximum number of unhealthy components.
-const COMPONENTS_LIMIT: usize = 3;
+/// How many of the unhealthy components in the record the status shows.
+const SHOWN_COMPONENTS_LIMIT: usize = 3;
 /// The maximum number of custom capabilities, including the entry that counts the omitted ones.
 const CUSTOM_CAPABILITIES_LIMIT: usize = 16;
 
@@ -150,7 +150,7 @@ fn health(record: &AgentRecord, previous: &AgentStatus) -> Option<HealthStatus> 
 }
 
 fn reported_health(health: &Health, record: &AgentRecord) -> HealthStatus {
-    let beyond_limit = health.unhealthy_components.len().saturating_sub(COMPONENTS_LIMIT);
+    let beyond_limit = health.unhealthy_components.len().saturating_sub(SHOWN_COMPONENTS_LIMIT);
     let left_out = beyond_limit + health.unhealthy_left_out as usize;
     let collectors = record.collectors.iter().flat_map(|collectors| &collectors.health);
     HealthStatus {
@@ -159,7 +159,7 @@ fn reported_health(health: &Health, record: &AgentRecord) -> HealthStatus {
         started_at: health.started_at.map(Time),
         last_error: shorten(&health.last_error, SHORT_ERROR_LIMIT),
         attributes: short_values(health.attributes.as_ref()),
-        unhealthy_components: health.unhealthy_components.iter().take(COMPONENTS_LIMIT).map(component).collect(),
+        unhealthy_components: health.unhealthy_components.iter().take(SHOWN_COMPONENTS_LIMIT).map(component).collect(),
         unhealthy_left_out: (left_out > 0).then(|| count(left_out)),
         collectors: collectors.map(collector).collect(),
     }

@@ -148,7 +148,8 @@ impl SimulatedFleet {
         self.agents.iter().map(|agent| offer(agent).cloned()).collect()
     }
 
-    /// Lets the replicas serve the connected agents whose bits are set.
+    /// Lets the replicas serve the connected agents whose bits are set. This is a model of `OfferedRevision::to_status`;
+    /// the tests of the status in the operator check the real one.
     pub fn serve(&mut self, bits: u128) {
         let (RolloutStatus { epoch, attempt, .. }, now) = (self.rollout().clone(), self.now);
         for (number, offer) in self.offers().into_iter().enumerate() {

@@ -19,9 +19,7 @@ use opamp::{
     },
     session::ConnectionId,
 };
-use opamp_server::{
-    Agents, CloseReason, Connection, ConnectionTransport, Exchange, Protection, ServerCertificate, now,
-};
+use opamp_server::{Agents, CloseReason, Connection, ConnectionTransport, Exchange, ServerCertificate, now};
 use prost::Message;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
@@ -282,13 +280,7 @@ pub(super) async fn advance(time: Duration) {
 }
 
 fn connection(id: ConnectionId, transport: ConnectionTransport, principal: &Principal) -> Arc<Connection> {
-    Arc::new(Connection::new(
-        id,
-        transport,
-        Arc::new(principal.clone()),
-        ([10, 0, 0, 7], 40_000).into(),
-        Protection::Plain,
-    ))
+    Arc::new(Connection::new(id, transport, Arc::new(principal.clone()), ([10, 0, 0, 7], 40_000).into()))
 }
 
 /// The client side of a WebSocket.
