@@ -2541,7 +2541,9 @@ spec:
                     maxLength: 4096
                     type: string
                   unhealthyComponents:
-                    description: The unhealthy components, at most 10.
+                    description: |-
+                      The first three unhealthy components, by name, with parents before
+                      their children. `unhealthyLeftOut` counts the others.
                     items:
                       description: An unhealthy component.
                       properties:
