@@ -31,7 +31,7 @@ pub async fn serve<S: Stream>(socket: S, remote: SocketAddr, slot: Slot, shared:
         biased;
         () = slot.evicted() => {
             shared.metrics.timeouts.inc();
-            tracing::debug!(%remote, "closed an idle connection because of the connection limit");
+            tracing::debug!(%remote, "closed an idle or unauthenticated connection, because there are too many");
         }
         () = receive(stream, remote, Arc::clone(&slot), Arc::clone(&shared)) => {}
     }

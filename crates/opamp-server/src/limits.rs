@@ -17,7 +17,7 @@ pub struct Limits {
     /// 10,000 agents that return together are spread over 10 s. opamp-go clients wait longer than that for the 101
     /// response.
     pub handshakes_per_second: u32,
-    /// Handshakes that wait for their turn. Default 10,000: the number that [`Self::handshakes_per_second`] serves
+    /// WebSocket handshakes that wait for their turn. Default 10,000: what [`Self::handshakes_per_second`] serves
     /// within [`Self::handshake_wait`]. Further handshakes get 503 and `Retry-After`.
     pub handshake_queue: usize,
     /// Time that a handshake may wait for its turn. Default 10 s: common clients abort a handshake after 30 s or more.
@@ -27,7 +27,7 @@ pub struct Limits {
     pub unreported: usize,
     /// Time for the first report on a WebSocket. Default 30 s: the interval at which agents report anyway.
     pub report_timeout: Duration,
-    /// Time for the TLS handshake, from the acceptance of the connection. Default 10 s, as for the head of a request:
+    /// Time for the TLS handshake, including the wait for its first byte. Default 10 s, as for the head of a request:
     /// it needs at most three round trips, and a slower client occupies one of [`Self::connections`].
     pub tls_timeout: Duration,
     /// Time for the head of a request, from its first byte, and for the first byte of a connection. Default 10 s:
@@ -48,8 +48,9 @@ pub struct Limits {
     pub message_bytes: usize,
     /// The budget from which authenticated clients pay for their connections and messages. Default 512 MiB.
     pub memory: MemoryBudget,
-    /// Connections that have begun a request and are not authenticated yet. No client pays for them, and each can take
-    /// [`Self::UNAUTHENTICATED_BYTES`]. Default 3,000. Above that, the server closes the oldest.
+    /// Connections that have begun a TLS handshake or a request, and are not authenticated yet. No client pays for
+    /// them, and each can take [`Self::UNAUTHENTICATED_BYTES`]. Default 3,000. Above that, the server closes the
+    /// oldest.
     pub unauthenticated: usize,
     /// Messages per second from one connection, including rejected requests. Default 500, which costs about one percent
     /// of a core. Further messages wait in the peer's socket. Each 4 KiB of a message counts as one more message.

@@ -78,7 +78,7 @@ enum Phase {
     Handling,
 }
 
-/// Who answers for the buffers of the connection.
+/// Who pays for the buffers of the connection.
 enum Payer {
     /// No byte has arrived, so there are no buffers.
     Nobody,

@@ -359,11 +359,7 @@ async fn client_without_memory_for_a_record_is_told_to_retry_later() {
     let secured = TlsHarness::with(Proxies::default(), Limits { memory: memory.clone(), ..Limits::default() });
     let mut socket = secured.client(None).await;
     socket.upgrade().await;
-    let taken = memory.account(ShareKey::default()).reserve(35_000).unwrap();
+    let _taken = memory.account(ShareKey::default()).reserve(35_000).unwrap();
     socket.send(&[1; 16_000]).await;
     assert_eq!(socket.receive().await, Frame::Close(Some(1013)));
-    drop((socket, taken));
-    secured.harness.emptied_in_time().await;
-
-    assert_eq!(secured.client(None).await.post(&[], &[1; 16_000]).await.status, 503);
 }

@@ -359,3 +359,23 @@ async fn pong_that_waits_behind_a_slow_push_still_counts() {
     }
     assert_eq!(client.receive().await, Frame::Ping(vec![]), "not a Close frame");
 }
+
+#[tokio::test(start_paused = true)]
+async fn message_that_waits_behind_a_slow_reply_does_not_time_out() {
+    let mut harness = Harness::new(Limits::default());
+    let (mut client, _) = harness.reported().await;
+    *harness.agents.tail.lock() = Some(vec![7; 2 << 20].into());
+    let second = frame(0x82, b"\0second");
+    client.write(&[&frame(0x82, b"\0first")[..], &second[..8]].concat()).await;
+    sleep(Duration::from_secs(1)).await;
+    *harness.agents.tail.lock() = None;
+    client.write(&second[8..]).await;
+    // The header of the frame, the OpAMP header, "re: first" and the tail. Reading them takes 85 s.
+    for part in vec![0; 10 + 1 + 9 + (2 << 20)].chunks_mut(128 << 10) {
+        sleep(Duration::from_secs(5)).await;
+        client.0.read_exact(part).await.unwrap();
+    }
+    // The server has heard nothing for more than 30 s.
+    assert_eq!(client.receive().await, Frame::Ping(vec![]));
+    assert_eq!(client.message().await, "re: second");
+}

@@ -13,7 +13,7 @@ use std::{
 use opamp::memory::{MemoryAccount, Reservation};
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
 
 use crate::stream::Stream;
@@ -75,6 +75,16 @@ impl<S: Stream> TlsConnection<S> {
 
     pub fn buffers(&self) -> Arc<TlsBuffers> {
         Arc::clone(&self.buffers)
+    }
+
+    /// Reads plaintext. The `poll_read` of tokio-rustls would continue with the next record, which [`Held`] cannot
+    /// tell from this one.
+    fn read_from_one_record(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
+        let plaintext = ready!(Pin::new(&mut *self.stream).poll_fill_buf(context))?;
+        let length = plaintext.len().min(buffer.remaining());
+        buffer.put_slice(&plaintext[..length]);
+        Pin::new(&mut *self.stream).consume(length);
+        Poll::Ready(Ok(()))
     }
 
     /// Fails with [`OverBudget`](opamp::memory::OverBudget) if the client cannot pay for what rustls holds.
@@ -159,7 +169,7 @@ impl<S> Ciphertext<S> {
 impl<S: Stream> AsyncRead for TlsConnection<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
         let filled_before = buffer.filled().len();
-        let read = Pin::new(&mut *self.stream).poll_read(context, buffer);
+        let read = self.read_from_one_record(context, buffer);
         if buffer.filled().len() > filled_before {
             self.stream.get_mut().0.record_result();
         }

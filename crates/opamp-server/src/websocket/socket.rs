@@ -202,7 +202,8 @@ impl<S> TrackedStream<S> {
     }
 
     fn pay(&mut self) -> Result<(), ReceiveError> {
-        // tungstenite reads frames into one buffer, and joins them in another.
+        // tungstenite reads frames into one buffer, and joins them in another. Spare capacity is never written, so
+        // it occupies no memory.
         let bytes = self.frames.largest_message.saturating_sub(FREE_BYTES).saturating_mul(2);
         if bytes == self.memory.bytes() {
             return Ok(());

@@ -1,6 +1,6 @@
 //! The task of one WebSocket, from its upgrade to its end. It handles one event at a time, and writes all replies before
-//! it reads again. So it does no work for a peer that does not read. No deadline runs while it handles an event: only
-//! the timeout of each write, and that after [`Connection::close`].
+//! it reads again. So it does no work for a peer that does not read. While it handles an event, only two timeouts can
+//! end it: that of each write, and that after [`Connection::close`].
 
 use std::{io, pin::pin, sync::Arc};
 
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     agents::{ConnectionAction, Exchange},
-    clock::now,
+    clock::{self, now},
     connection::{CloseReason, Connection, ConnectionTransport},
     connection_limiter::SharePermit,
     limits::message_cost,
@@ -202,7 +202,14 @@ impl WebSocket {
         {
             return self.send(reply, socket).await;
         }
-        Box::pin(self.receive_in_turn(message, socket)).await
+        let is_data = message.is_binary();
+        Box::pin(self.receive_in_turn(message, socket)).await?;
+        // The next message may have begun in the same read. Control frames earn no time, because a client can put any
+        // number of them into one message.
+        if is_data {
+            self.deadlines.excuse(clock::now().instant - now.instant);
+        }
+        Ok(())
     }
 
     /// Updates the traffic, the message rate and the deadlines.
