@@ -104,7 +104,7 @@ package: ## Package the library crates, and compile each package
 
 # For `make test`: the packages would compile all dependencies again, and a developer has changes that are not committed.
 .PHONY: package-files
-package-files:
+package-files: ## Package the library crates without compiling them
 	cargo package --locked --no-verify --allow-dirty $(LIBRARIES)
 
 .PHONY: demo

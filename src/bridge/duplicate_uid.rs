@@ -21,7 +21,7 @@ use opamp_operator_api::identity::Identity;
 
 use super::client::AgentClient;
 
-/// How long an assigned instance UID is remembered.
+/// An insertion removes the assigned instance UIDs that are older than this.
 const RETENTION: Duration = Duration::from_secs(600);
 
 /// The assigned instance UIDs. Their number is limited. New ones replace the oldest.
@@ -29,7 +29,8 @@ const RETENTION: Duration = Duration::from_secs(600);
 pub struct RenamedUids {
     /// By the new instance UID. It is a version 7 UUID, so the oldest comes first.
     assigned: BTreeMap<InstanceUid, AssignedUid>,
-    pending: HashMap<DuplicateUidSender, InstanceUid>,
+    /// The new instance UIDs with which their senders have not reported yet.
+    unused_uid_by_sender: HashMap<DuplicateUidSender, InstanceUid>,
     limit: usize,
 }
 
@@ -70,14 +71,14 @@ impl DuplicateUidSender {
 
 impl RenamedUids {
     pub fn new(limit: usize) -> Self {
-        Self { assigned: BTreeMap::new(), pending: HashMap::new(), limit }
+        Self { assigned: BTreeMap::new(), unused_uid_by_sender: HashMap::new(), limit }
     }
 
     /// Records a new instance UID.
     pub fn record(&mut self, to: InstanceUid, renaming: Renaming, sender: Option<DuplicateUidSender>, now: Instant) {
         self.make_room(now);
         if let Some(sender) = &sender {
-            self.pending.insert(sender.clone(), to);
+            self.unused_uid_by_sender.insert(sender.clone(), to);
         }
         self.assigned.insert(to, AssignedUid { renaming, at: now, sender });
     }
@@ -97,7 +98,7 @@ impl RenamedUids {
 
     /// Returns the instance UID that the client has received but does not use yet.
     pub fn pending_uid(&self, sender: &DuplicateUidSender) -> Option<InstanceUid> {
-        self.pending.get(sender).copied()
+        self.unused_uid_by_sender.get(sender).copied()
     }
 
     /// Assigns a new instance UID to a client.
@@ -113,8 +114,8 @@ impl RenamedUids {
         let Some(assigned) = self.assigned.get_mut(&new_uid) else { return };
         let Some(sender) = assigned.sender.take() else { return };
         // The client may have received another instance UID since.
-        if self.pending.get(&sender) == Some(&new_uid) {
-            self.pending.remove(&sender);
+        if self.unused_uid_by_sender.get(&sender) == Some(&new_uid) {
+            self.unused_uid_by_sender.remove(&sender);
         }
     }
 
@@ -159,7 +160,7 @@ mod tests {
         let (now, mut renamed) = (Instant::now(), RenamedUids::new(3));
         let all: Vec<_> = (0..200).map(|number| renamed.assign(socket(number), now)).collect();
         assert!(renamed.assigned.keys().eq(&all[197..]));
-        assert_eq!(renamed.pending.len(), 3);
+        assert_eq!(renamed.unused_uid_by_sender.len(), 3);
     }
 
     #[test]

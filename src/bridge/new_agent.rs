@@ -43,7 +43,7 @@ impl Bridge {
         }
 
         // A client without access must not take a place in the registry.
-        AgentUpdate::begin(&mut state, &inputs, None).admit(client, registration)?;
+        AgentUpdate::begin(&mut state, &inputs, None).check_access(client, registration)?;
         let agent = self.agents.insert(state).ok_or(AuthorizationError::NoCapacity)?;
 
         if let Some(renaming) = renaming {

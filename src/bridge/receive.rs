@@ -149,7 +149,7 @@ impl Bridge {
 
         let decided = self.update_agent(&agent, Some(client), |update| {
             update.use_files(files);
-            update.admit(client, registration)?;
+            update.check_access(client, registration)?;
             Ok(update.receive(client, inbound, request))
         });
         let violation = decided.result?;

@@ -1,9 +1,9 @@
 //! The controllers. They run on the leader only.
 //!
-//! [`agent_fleet`], [`remote_config`] and [`connection_settings`] each run a `kube::runtime::Controller`. In each
-//! folder, `reconcile` observes the state, calls the pure functions in `plan`, and writes the result. They share the
-//! [`inputs`], and [`runtime`] decides when they run. [`agent_cleanup`] has the same two parts, but runs in rounds.
-//! [`agent_package`] works like [`connection_settings`], and shares its plan.
+//! [`agent_fleet`], [`remote_config`] and [`connection_settings`] each run a `kube::runtime::Controller`. It
+//! observes the state, calls the pure functions of [`opamp_operator_core`], and writes the result. They share the
+//! [`inputs`], and [`runtime`] decides when they run. [`agent_package`] works like [`connection_settings`].
+//! [`agent_cleanup`] runs in rounds.
 //! [`certificate_authority`] and [`agent_certificate`] run on a [`keyed_controller`].
 //!
 //! Every change of an existing object includes the `resourceVersion` that the plan was based on. So the controllers can

@@ -202,7 +202,8 @@ pub struct AgentStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub available_components: Option<AvailableComponentsStatus>,
     /// The capabilities that the agent reports in addition to those of the
-    /// OpAMP specification, at most 32.
+    /// OpAMP specification. At most 16 entries; if the agent has more, the
+    /// last entry counts the others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32), inner(length(max = 1024)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]

@@ -94,7 +94,7 @@ fn connected(liveness: LivenessView) -> (AgentReason, String) {
 /// Returns `CertificateIssued`, but only if the fleet's connection settings request a certificate for the agent.
 fn certificate_issued(view: &AgentView) -> Option<(AgentReason, String)> {
     Some(match &view.issued_certificate {
-        IssuedCertificateView::NotIssued => return None,
+        IssuedCertificateView::NothingToShow => return None,
         IssuedCertificateView::Valid(_) => (AgentReason::CertificateValid, String::new()),
         IssuedCertificateView::Pending | IssuedCertificateView::AwaitingSigner(_)
             if view.acceptance != Acceptance::Admitted =>
@@ -326,7 +326,7 @@ mod tests {
         ] {
             assert_eq!(observed(issued, Acceptance::Admitted), Some((reason, message.into())));
         }
-        assert_eq!(observed(IssuedCertificateView::NotIssued, Acceptance::Admitted), None);
+        assert_eq!(observed(IssuedCertificateView::NothingToShow, Acceptance::Admitted), None);
         let waits = "the certificate is issued after the agent is approved";
         assert_eq!(
             observed(IssuedCertificateView::Pending, Acceptance::Pending),

@@ -19,7 +19,7 @@ use opamp_operator_api::{
 };
 use opamp_operator_core::{agent_summary::Acceptance, rollout::offered_revision::OfferedRevision};
 
-/// All that this process knows about one agent.
+/// What the status needs to know about one agent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AgentView {
     /// The agent's instance UID.
@@ -153,7 +153,7 @@ pub enum ConnectionSettingsView {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum IssuedCertificateView {
     /// The settings request no certificate, the state is not known yet, or the agent cannot receive one.
-    NotIssued,
+    NothingToShow,
     /// The agent has a valid certificate.
     Valid(CertificateStatus),
     /// The certificate is being issued.
@@ -295,7 +295,7 @@ pub mod tests {
             certificate: None,
             connection_settings: ConnectionSettingsView::Nothing,
             assumed_connection_settings: None,
-            issued_certificate: IssuedCertificateView::NotIssued,
+            issued_certificate: IssuedCertificateView::NothingToShow,
             namespace: "telemetry".into(),
             claim_number: 1,
             record: AgentRecord {

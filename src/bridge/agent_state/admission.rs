@@ -107,7 +107,7 @@ impl Admission {
     }
 
     /// Returns whether the agent is pending and its object does not show that yet.
-    pub fn needs_ticket(&self) -> bool {
+    pub fn awaits_pending_object(&self) -> bool {
         matches!(self.state, State::Pending(Ticket::Requested | Ticket::Held(_) | Ticket::Refused))
     }
 

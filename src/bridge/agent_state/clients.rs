@@ -16,7 +16,8 @@ use crate::{authentication::principal::Principal, bridge::client::AgentClient};
 pub struct Clients {
     /// The client that connects for the agent, or did so last.
     current: Option<AgentClient>,
-    /// The other senders, one for each channel. The session may find that one of them is the agent.
+    /// The other senders, one for each channel; all that poll share one channel. The session may find that one of
+    /// them is the agent.
     others: ThinVec<AgentClient>,
 }
 

@@ -132,7 +132,7 @@ impl AgentState {
     fn issued_certificate_view(&self) -> IssuedCertificateView {
         match &self.connection_settings {
             Some(settings) => settings.issued().clone(),
-            None => IssuedCertificateView::NotIssued,
+            None => IssuedCertificateView::NothingToShow,
         }
     }
 

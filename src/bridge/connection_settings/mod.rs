@@ -56,7 +56,7 @@ impl AgentSettings {
             settings: settings.clone(),
             agent,
             offer: SettingsOffer::Nothing,
-            issued: IssuedCertificateView::NotIssued,
+            issued: IssuedCertificateView::NothingToShow,
             recheck_at: None,
         };
         if agent.acceptance == Acceptance::Admitted {
@@ -164,5 +164,5 @@ fn issued_view(fleet: &FleetEntry, recipient: Recipient, inputs: &AgentInputs<'_
     if recipient.capabilities.has(Capability::AcceptsOpAmpConnectionSettings) {
         return IssuedCertificateView::Pending;
     }
-    IssuedCertificateView::NotIssued
+    IssuedCertificateView::NothingToShow
 }

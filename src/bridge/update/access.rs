@@ -31,7 +31,11 @@ use crate::{
 
 impl AgentUpdate<'_> {
     /// Decides whether the client may send messages for this instance UID.
-    pub fn admit(&mut self, client: &AgentClient, registration: AgentRegistration) -> Result<(), AuthorizationError> {
+    pub fn check_access(
+        &mut self,
+        client: &AgentClient,
+        registration: AgentRegistration,
+    ) -> Result<(), AuthorizationError> {
         if self.state.is_authorized(client, self.now) {
             return Ok(());
         }

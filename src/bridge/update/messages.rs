@@ -126,7 +126,7 @@ impl AgentUpdate<'_> {
         reply.is_acknowledgement()
             && !self.needs_push
             && self.state.status.is_ours()
-            && !self.state.admission.needs_ticket()
+            && !self.state.admission.awaits_pending_object()
     }
 
     /// Returns when a heartbeat needs more than an acknowledgement, even if nothing happens before.

@@ -1,4 +1,5 @@
-//! Tests the controllers together, with an API server in memory and a paused clock.
+//! Tests the controllers together, with an API server in memory and paused timers. The wall clock, which decides
+//! the deadlines of a rollout, is the real one; the core tests those with times as arguments.
 
 mod namespaces;
 mod pods;
@@ -105,7 +106,7 @@ impl World {
         self.object(path)["status"].clone()
     }
 
-    /// Advances the clock. Returns the writes during this time: the method and the end of the path of each.
+    /// Advances the timers. Returns the writes during this time: the method and the end of the path of each.
     async fn run_for(&self, time: Duration) -> Vec<String> {
         let before = self.writes().len();
         tokio::time::sleep(time).await;

@@ -1,4 +1,4 @@
-//! Combines the results of all kinds of offers. Rollouts and the counters of a fleet depend only on this result.
+//! Combines the results of all kinds of offers. Rollouts and the counters of a fleet use it instead of the single offers.
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
