@@ -438,7 +438,8 @@ spec:
               customCapabilities:
                 description: |-
                   The capabilities that the agent reports in addition to those of the
-                  OpAMP specification, at most 32.
+                  OpAMP specification. At most 16 entries; if the agent has more, the
+                  last entry counts the others.
                 items:
                   maxLength: 1024
                   type: string

@@ -61,8 +61,8 @@ pub trait AgentViews: Send + Sync + 'static {
 
     /// Reports the status of an object that existed before the agent connected here. The writer reads the object once
     /// before the first write, and again if another replica's session claims it before that. See
-    /// [`super::from_status::record_from_status`]. The writer then calls [`Self::view`] again, which returns `None` if
-    /// the object belongs to that session.
+    /// [`record_from_status`](super::status::from_status::record_from_status). The writer then calls [`Self::view`]
+    /// again, which returns `None` if the object belongs to that session.
     fn existing_status_found(&self, uid: &InstanceUid, namespace: &str, status: &AgentStatus);
 
     /// Reports that another replica's session has claimed the agent from this session, with this status. The writer

@@ -3,7 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`connection`] | runs hyper on one connection: timeouts, drain, and who pays for it |
-//! | [`router`] | the routes, and what all requests have in common |
+//! | [`router`](mod@router) | the routes, and what all requests have in common |
 //! | [`message`] | `POST`: one OpAMP message and its reply |
 //! | [`upgrade`] | `GET`: authenticates a WebSocket handshake, waits for its turn and answers it |
 //! | [`compression`] | compresses and decompresses bodies |
