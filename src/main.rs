@@ -12,10 +12,13 @@ use opamp_operator::{
 };
 use tracing_subscriber::EnvFilter;
 
-/// Disables log targets of kube. kube logs each failed request, sometimes with text from the API server, which may
-/// quote an object. The caller logs the failure instead. A directive in `--log-level` for one of these targets takes
-/// precedence.
-const DISABLED_LOG_TARGETS: &str = "kube_client::client=off,kube_runtime::watcher=off";
+/// Log targets of libraries that can reveal secrets. A directive in `--log-level` for one of them takes precedence.
+///
+/// * kube logs each failed request, sometimes with text from the API server, which may quote an object. The caller
+///   logs the failure instead.
+/// * tungstenite logs the content of each message, which includes configurations.
+const DISABLED_LOG_TARGETS: &str =
+    "kube_client::client=off,kube_runtime::watcher=off,tungstenite=off,tokio_tungstenite=off";
 
 /// The memory budget holds only if memory that one thread has freed is soon available to the others.
 #[global_allocator]
