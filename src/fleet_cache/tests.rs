@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use fake_api_server::{ApiServer, Reaction, Verb};
 use kube::CustomResourceExt as _;
-use opamp_operator_api::remote_config::{ConfigFormat, TemplateMode};
+use opamp_operator_api::remote_config::TemplateMode;
 use opamp_operator_core::{
     fleets::fleet::{AnonymousNamespaces, Offering},
     revisions::{
         connection_settings::SourceReference,
         credentials::{Credential, CredentialKind, Credentials},
-        revision::{ContentOrigin, RevisionEntry, RevisionFile, SecretContent},
+        revision::{ContentOrigin, SecretContent},
     },
 };
 use serde_json::json;
@@ -57,24 +57,7 @@ fn token() -> SourceReference {
 }
 
 fn revision(body: &'static str) -> Revision {
-    let file = RevisionFile {
-        name: "a".into(),
-        content_type: String::new(),
-        role: String::new(),
-        origin: ContentOrigin::Inline,
-        body: Bytes::from_static(body.as_bytes()),
-    };
-    Revision {
-        entries: vec![RevisionEntry {
-            name: "base".into(),
-            selector: None,
-            template: TemplateMode::Disabled,
-            format: ConfigFormat::Opaque,
-            files: vec![file],
-            ..RevisionEntry::default()
-        }],
-        ..Revision::default()
-    }
+    opamp_operator_core::fixtures::revision(body, ContentOrigin::Inline, TemplateMode::Disabled)
 }
 
 fn load(server: &ApiServer) -> (Arc<FleetCache>, tokio_util::sync::DropGuard) {

@@ -1,12 +1,14 @@
-//! Fleets and agents for tests, also for those of other crates.
+//! Fleets, revisions and agents for tests, also for those of other crates.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "a test reports a fault with a panic")]
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use opamp_operator_api::{
     agent_fleet::EffectiveConfigDetail,
     enrollment::{Enrollment, EnrollmentMethod},
+    remote_config::{ConfigFormat, TemplateMode},
     selector::AttributeSelector,
 };
 use serde_json::{Value, json};
@@ -14,6 +16,7 @@ use serde_json::{Value, json};
 use crate::{
     agent_summary::{AgentSummary, Interner, ObservedAgent, summarise},
     fleets::{FleetEntry, fleet::Offering},
+    revisions::revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
 };
 
 /// When the conditions of a [`member`] have changed.
@@ -36,6 +39,25 @@ pub fn fleet(namespace: &str, name: &str) -> FleetEntry {
         history: Vec::new(),
         credentials: None,
     }
+}
+
+/// Returns a revision that offers one file, `collector.yaml` of the `RemoteConfig` `base`, to every agent.
+pub fn revision(body: impl Into<Bytes>, origin: ContentOrigin, template: TemplateMode) -> Revision {
+    let file = RevisionFile {
+        name: "collector.yaml".into(),
+        content_type: "text/yaml".into(),
+        role: String::new(),
+        origin,
+        body: body.into(),
+    };
+    let entry = RevisionEntry {
+        name: "base".into(),
+        template,
+        format: ConfigFormat::Opaque,
+        files: vec![file],
+        ..RevisionEntry::default()
+    };
+    Revision { entries: vec![entry], ..Revision::default() }
 }
 
 /// Returns a connected, healthy member of the fleet `edge` in `telemetry` that has applied revision `77aa0e1944`.

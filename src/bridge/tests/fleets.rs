@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use jiff::Timestamp;
-use opamp_operator_api::remote_config::{ConfigFormat, TemplateMode};
+use opamp_operator_api::remote_config::TemplateMode;
 pub(super) use opamp_operator_core::fixtures::fleet;
 use opamp_operator_core::{
     fleets::{
@@ -12,31 +12,14 @@ use opamp_operator_core::{
     },
     revisions::{
         connection_settings as frozen,
-        revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
+        revision::{ContentOrigin, Revision},
     },
     rollout::order::Threshold,
 };
 
 /// Returns a revision that offers a file with this text to every agent.
 pub(super) fn with_file(text: &str, origin: ContentOrigin) -> Revision {
-    let file = RevisionFile {
-        name: "collector.yaml".into(),
-        content_type: "text/yaml".into(),
-        role: String::new(),
-        origin,
-        body: text.to_owned().into(),
-    };
-    Revision {
-        entries: vec![RevisionEntry {
-            name: "base".into(),
-            selector: None,
-            template: TemplateMode::Disabled,
-            format: ConfigFormat::Opaque,
-            files: vec![file],
-            ..RevisionEntry::default()
-        }],
-        ..Revision::default()
-    }
+    opamp_operator_core::fixtures::revision(text.to_owned(), origin, TemplateMode::Disabled)
 }
 
 /// Changes what a fleet offers, and to whom.

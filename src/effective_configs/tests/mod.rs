@@ -7,16 +7,13 @@ mod stored;
 use std::{collections::BTreeMap, sync::Arc};
 
 use opamp::{InstanceUid, messages::AgentConfigFile, reports::EffectiveConfigText};
-use opamp_operator_api::{
-    agent_fleet::AgentFleet,
-    remote_config::{ConfigFormat, TemplateMode},
-};
+use opamp_operator_api::{agent_fleet::AgentFleet, remote_config::TemplateMode};
 use opamp_operator_core::{
     fleets::{
         FleetEntry, LoadedRevision,
         fleet::{Offering, Revisions},
     },
-    revisions::revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
+    revisions::revision::ContentOrigin,
     rollout::order::Threshold,
 };
 use serde_json::json;
@@ -33,22 +30,7 @@ pub(super) fn fleet() -> FleetEntry {
 
 /// Returns the same fleet, but offering a file with this content from a Secret.
 pub(super) fn fleet_with_secret(content: &'static str) -> FleetEntry {
-    let file = RevisionFile {
-        name: "token".into(),
-        content_type: String::new(),
-        role: String::new(),
-        origin: ContentOrigin::Secret,
-        body: content.as_bytes().into(),
-    };
-    let entry = RevisionEntry {
-        name: "base".into(),
-        selector: None,
-        template: TemplateMode::Disabled,
-        format: ConfigFormat::Opaque,
-        files: vec![file],
-        ..RevisionEntry::default()
-    };
-    let revision = Revision { entries: vec![entry], ..Revision::default() };
+    let revision = opamp_operator_core::fixtures::revision(content, ContentOrigin::Secret, TemplateMode::Disabled);
     let loaded = Arc::new(LoadedRevision::new(revision.hash(), revision));
     fleet_offering(Offering::Revisions(Revisions {
         attempt: None,

@@ -360,14 +360,14 @@ impl FleetEntry {
 mod tests {
     use std::collections::BTreeMap;
 
-    use opamp_operator_api::remote_config::{ConfigFormat, TemplateMode};
+    use opamp_operator_api::remote_config::TemplateMode;
     use serde_json::json;
 
     use super::*;
     use crate::revisions::{
         connection_settings::SourceReference,
         credentials::{Credential, CredentialKind},
-        revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
+        revision::ContentOrigin,
     };
 
     #[test]
@@ -432,22 +432,7 @@ mod tests {
     #[test]
     fn redacts_secrets_of_current_and_update_revisions() {
         let with_secret = |secret: &'static [u8]| {
-            let file = RevisionFile {
-                name: "token".into(),
-                content_type: String::new(),
-                role: String::new(),
-                origin: ContentOrigin::Secret,
-                body: secret.into(),
-            };
-            let entry = RevisionEntry {
-                name: "base".into(),
-                selector: None,
-                template: TemplateMode::Disabled,
-                format: ConfigFormat::Opaque,
-                files: vec![file],
-                ..RevisionEntry::default()
-            };
-            let revision = Revision { entries: vec![entry], ..Revision::default() };
+            let revision = crate::fixtures::revision(secret, ContentOrigin::Secret, TemplateMode::Disabled);
             Some(Arc::new(LoadedRevision::new(revision.hash(), revision)))
         };
         let mut fleet = AgentFleet::new("edge", serde_json::from_value(json!({"selector": {}})).unwrap());

@@ -184,14 +184,11 @@ fn decompress(compressed: &[u8]) -> Result<Vec<u8>, RevisionError> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use opamp_operator_api::{
-        agent_fleet::AgentFleetSpec,
-        remote_config::{ConfigFormat, TemplateMode},
-    };
+    use opamp_operator_api::{agent_fleet::AgentFleetSpec, remote_config::TemplateMode};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::revisions::revision::{ContentOrigin, RevisionEntry, RevisionFile};
+    use crate::revisions::revision::{ContentOrigin, RevisionEntry};
 
     fn fleet() -> AgentFleet {
         let spec: AgentFleetSpec = serde_json::from_value(serde_json::json!({"selector": {}})).unwrap();
@@ -202,24 +199,7 @@ mod tests {
     }
 
     fn revision(body: impl Into<Bytes>) -> Revision {
-        let file = RevisionFile {
-            name: "collector.yaml".into(),
-            content_type: String::new(),
-            role: String::new(),
-            origin: ContentOrigin::Inline,
-            body: body.into(),
-        };
-        Revision {
-            entries: vec![RevisionEntry {
-                name: "base".into(),
-                selector: None,
-                template: TemplateMode::Disabled,
-                format: ConfigFormat::Opaque,
-                files: vec![file],
-                ..RevisionEntry::default()
-            }],
-            ..Revision::default()
-        }
+        crate::fixtures::revision(body, ContentOrigin::Inline, TemplateMode::Disabled)
     }
 
     fn stored(revision: &Revision) -> Secret {

@@ -184,20 +184,12 @@ mod tests {
         fixtures::{member, summaries},
         revisions::{
             connection_settings::to_revision_settings,
-            revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
+            revision::{ContentOrigin, Revision},
         },
     };
 
     fn template(body: &'static str) -> Arc<LoadedRevision> {
-        let file = RevisionFile {
-            name: "a".into(),
-            content_type: String::new(),
-            role: String::new(),
-            origin: ContentOrigin::Inline,
-            body: body.into(),
-        };
-        let entry = RevisionEntry { template: TemplateMode::Jinja, files: vec![file], ..RevisionEntry::default() };
-        let revision = Revision { entries: vec![entry], ..Revision::default() };
+        let revision = crate::fixtures::revision(body, ContentOrigin::Inline, TemplateMode::Jinja);
         Arc::new(LoadedRevision::new(revision.hash(), revision))
     }
 

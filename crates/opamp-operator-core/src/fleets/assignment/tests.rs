@@ -4,11 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use opamp::reports::AttributeMap;
-use opamp_operator_api::{
-    enrollment::Enrollment,
-    identity::Identity,
-    remote_config::{ConfigFormat, TemplateMode},
-};
+use opamp_operator_api::{enrollment::Enrollment, identity::Identity, remote_config::TemplateMode};
 use proptest::prelude::*;
 
 use super::*;
@@ -21,7 +17,7 @@ use crate::{
     revisions::{
         connection_settings::SourceReference,
         credentials::{Credential, CredentialKind, Credentials},
-        revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile, SecretContent},
+        revision::{ContentOrigin, Revision, SecretContent},
     },
 };
 
@@ -127,24 +123,7 @@ fn loaded(body: &str, template: TemplateMode, origin: ContentOrigin) -> Arc<Load
 }
 
 fn of_one_file(body: &str, template: TemplateMode, origin: ContentOrigin) -> Revision {
-    let file = RevisionFile {
-        name: "a".into(),
-        content_type: String::new(),
-        role: String::new(),
-        origin,
-        body: body.to_owned().into(),
-    };
-    Revision {
-        entries: vec![RevisionEntry {
-            name: "base".into(),
-            selector: None,
-            template,
-            format: ConfigFormat::Opaque,
-            files: vec![file],
-            ..RevisionEntry::default()
-        }],
-        ..Revision::default()
-    }
+    crate::fixtures::revision(body.to_owned(), origin, template)
 }
 
 fn offering(
