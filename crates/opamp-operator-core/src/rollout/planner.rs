@@ -210,7 +210,8 @@ impl RolloutPlanner<'_> {
         } else if let Some(end) = self.end_of_join_period() {
             self.deadline = self.deadline.into_iter().chain([end]).min();
             Some(FleetReason::Progressing)
-        } else if let Some(threshold) = substitute(&self.rollout, affected, self.now).filter(|_| self.may_add_agents())
+        } else if self.may_add_agents()
+            && let Some(threshold) = substitute(&self.rollout, affected, self.now)
         {
             self.begin_step(1, threshold);
             self.evaluate(affected);
