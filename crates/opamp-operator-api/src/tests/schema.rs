@@ -1,5 +1,8 @@
 //! Checks the API conventions of this project for every field of every definition.
 
+use std::sync::LazyLock;
+
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::CustomResourceExt;
 use serde_json::Value;
 
@@ -24,7 +27,8 @@ const WIDEST_LINE: usize = 76;
 
 /// Returns the schema of a kind as the API server gets it.
 pub(super) fn schema_of(kind: &str) -> Value {
-    let definition = crds::all().into_iter().find(|definition| definition.spec.names.kind == kind).unwrap();
+    static DEFINITIONS: LazyLock<Vec<CustomResourceDefinition>> = LazyLock::new(crds::all);
+    let definition = DEFINITIONS.iter().find(|definition| definition.spec.names.kind == kind).unwrap();
     serde_json::to_value(&definition.spec.versions[0].schema).unwrap()["openAPIV3Schema"].clone()
 }
 
