@@ -8,9 +8,10 @@ use clap::{
 };
 use opamp_operator_api::ObjectKey;
 use opamp_server::Cidr;
-use tracing_subscriber::{EnvFilter, filter::ParseError};
 
-use crate::{certificates::server_names::parse_server_name, custom_messages::sink_hosts::HostPattern};
+use crate::{
+    certificates::server_names::parse_server_name, custom_messages::sink_hosts::HostPattern, log_filter::LogFilter,
+};
 
 /// `AgentFleet` is to telemetry agents what `Deployment` is to pods.
 #[derive(Debug, Parser)]
@@ -148,11 +149,8 @@ pub struct RunArguments {
     pub log_format: LogFormat,
 
     /// Log level, or a filter such as `info,opamp_server=debug`
-    #[arg(
-        long, env = "OPAMP_OPERATOR_LOG_LEVEL", default_value = "info", value_name = "FILTER",
-        value_parser = log_filter
-    )]
-    pub log_level: String,
+    #[arg(long, env = "OPAMP_OPERATOR_LOG_LEVEL", default_value = "info", value_name = "FILTER")]
+    pub log_level: LogFilter,
 
     /// Proxies in front of the OpAMP server.
     #[command(flatten)]
@@ -295,10 +293,6 @@ fn dns_label(text: &str) -> Result<String, String> {
     } else {
         Err("must be at most 63 lowercase letters, digits and '-', and must not start or end with '-'".into())
     }
-}
-
-fn log_filter(text: &str) -> Result<String, ParseError> {
-    EnvFilter::try_new(text).map(|_| text.to_owned())
 }
 
 fn namespace_or_all(text: &str) -> Result<String, String> {

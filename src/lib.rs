@@ -10,6 +10,7 @@
 //! | [`opamp_operator_api`] | a crate: the custom resources |
 //! | [`opamp_operator_core`] | a crate: every decision about revisions, fleets and rollouts, as pure functions |
 //! | [`kubernetes`] | clients, namespaces in scope, watches, the object cache, events, Leases, errors without object text |
+//! | [`log_filter`] | which messages reach the log: none of a library |
 //! | [`log_limiter`] | limits log lines that agents cause: one of each kind every ten seconds, with a count |
 //! | [`fleet_cache`] | the fleets and their revisions, as this replica serves them |
 //! | [`certificates`] | the CA, certificates of agents and their Secrets, rotation, revocation |
@@ -33,6 +34,7 @@ pub mod fleet_cache;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod kubernetes;
+pub mod log_filter;
 mod log_limiter;
 pub mod probe;
 pub mod run;

@@ -10,15 +10,7 @@ use opamp_operator::{
     command_line::{Command, CommandLine, LogFormat, RunArguments},
     probe, run,
 };
-use tracing_subscriber::EnvFilter;
-
-/// Log targets of libraries that can reveal secrets. A directive in `--log-level` for one of them takes precedence.
-///
-/// * kube logs each failed request, sometimes with text from the API server, which may quote an object. The caller
-///   logs the failure instead.
-/// * tungstenite logs the content of each message, which includes configurations.
-const DISABLED_LOG_TARGETS: &str =
-    "kube_client::client=off,kube_runtime::watcher=off,tungstenite=off,tokio_tungstenite=off";
+use tracing_subscriber::{filter::Targets, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 /// The memory budget holds only if memory that one thread has freed is soon available to the others.
 #[global_allocator]
@@ -42,12 +34,11 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: RunArguments) -> anyhow::Result<()> {
-    let filter = EnvFilter::new(format!("{DISABLED_LOG_TARGETS},{}", arguments.log_level));
-    let colours = std::io::stderr().is_terminal();
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colours).with_writer(std::io::stderr);
+    let log = tracing_subscriber::registry().with(Targets::from(arguments.log_level.clone()));
+    let lines = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(std::io::stderr);
     match arguments.log_format {
-        LogFormat::Text => log.init(),
-        LogFormat::Json => log.json().flatten_event(true).init(),
+        LogFormat::Text => log.with(lines).init(),
+        LogFormat::Json => log.with(lines.json().flatten_event(true)).init(),
     }
     let runtime = tokio::runtime::Runtime::new().context("cannot start")?;
     let result = runtime.block_on(run::run(arguments));

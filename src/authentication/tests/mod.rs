@@ -23,6 +23,7 @@ use tracing::{
     Dispatch,
     subscriber::{DefaultGuard, NoSubscriber},
 };
+use tracing_subscriber::{filter::Targets, layer::SubscriberExt as _};
 
 use self::token_reviews::TokenReviews;
 use super::{Authenticator, service_account::tests::token as jwt};
@@ -31,6 +32,7 @@ use crate::{
     certificates::{certificate_cache::CertificateCache, trust_store::TrustStore},
     fleet_cache::FleetCache,
     kubernetes::{Scope, events::Publisher},
+    log_filter::LogFilter,
 };
 
 const UID: &str = "0190a5c4-7e2f-7cc0-8000-000000000001";
@@ -185,8 +187,9 @@ impl CapturedLog {
         let lines = Self::default();
         let written = lines.clone();
         let nowhere = Dispatch::new(NoSubscriber::new());
-        let listener = tracing_subscriber::fmt().with_env_filter("info,opamp_operator=trace").json().without_time();
-        let here = tracing::subscriber::set_default(listener.with_writer(move || written.clone()).finish());
+        let filter = Targets::from("trace".parse::<LogFilter>().unwrap());
+        let format = tracing_subscriber::fmt::layer().json().without_time().with_writer(move || written.clone());
+        let here = tracing::subscriber::set_default(tracing_subscriber::registry().with(filter).with(format));
         (lines, LogCapture { _here: here, _nowhere: nowhere })
     }
 
