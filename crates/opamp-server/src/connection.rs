@@ -6,7 +6,7 @@ use std::{
     future::poll_fn,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     task::Poll,
@@ -14,7 +14,6 @@ use std::{
 
 use futures::task::AtomicWaker;
 use opamp::{session::ConnectionId, shares::ShareKey};
-use parking_lot::Mutex;
 
 /// The transport of a connection. Its text is a label of the metrics.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
@@ -59,7 +58,7 @@ pub struct Connection {
     task: AtomicWaker,
     wake: AtomicBool,
     ping: AtomicBool,
-    close: Mutex<Option<CloseReason>>,
+    close: OnceLock<CloseReason>,
 }
 
 impl Connection {
@@ -96,7 +95,7 @@ impl Connection {
     /// Closes the connection after the queued messages. The peer has [`super::Limits::close_timeout`] to read them. The
     /// reason of the first call applies.
     pub fn close(&self, reason: CloseReason) {
-        self.close.lock().get_or_insert(reason);
+        self.close.get_or_init(|| reason);
         self.task.wake();
     }
 
@@ -133,7 +132,7 @@ impl Connection {
 
     /// Returns the reason of [`Self::close`], if it was called.
     pub fn close_reason(&self) -> Option<CloseReason> {
-        *self.close.lock()
+        self.close.get().copied()
     }
 }
 

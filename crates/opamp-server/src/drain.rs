@@ -1,14 +1,17 @@
 //! Graceful shutdown: closes WebSockets one after the other, not all at once.
 
 use std::{
+    future::poll_fn,
+    pin::pin,
     sync::{
         OnceLock,
         atomic::{AtomicU32, Ordering},
     },
+    task::{Poll, Waker},
     time::{Duration, Instant},
 };
 
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::CancellationToken;
 
 /// Tells every task that the server shuts down, and assigns each WebSocket a time to close.
 #[derive(Debug)]
@@ -36,8 +39,19 @@ impl Drain {
     }
 
     /// Waits until the drain starts.
-    pub fn started(&self) -> WaitForCancellationFutureOwned {
-        self.started.clone().cancelled_owned()
+    pub async fn started(&self) {
+        let mut cancelled = pin!(self.started.cancelled());
+        let mut registered: Option<Waker> = None;
+        poll_fn(|context| {
+            // Each message polls this future, and the token would take two locks that all connections share.
+            let is_registered = registered.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
+            if is_registered && self.schedule.get().is_none() {
+                return Poll::Pending;
+            }
+            registered = Some(context.waker().clone());
+            cancelled.as_mut().poll(context)
+        })
+        .await;
     }
 
     /// Returns when the calling WebSocket must close. Each WebSocket calls this once, after [`Self::started`].

@@ -111,7 +111,9 @@ pub fn spawn<S: Stream>(stream: S, early: Vec<u8>, admission: Admission, shared:
 impl WebSocket {
     /// Handles events until the WebSocket must end.
     async fn serve<S: Stream>(&mut self, mut socket: Socket<S>) -> (Socket<S>, Closure) {
-        let mut drain = pin!(self.shared.drain.started());
+        let shared = Arc::clone(&self.shared);
+        let connection = Arc::clone(&self.connection);
+        let mut drain = pin!(shared.drain.started());
         let mut timer = pin!(sleep_until(self.deadlines.next(&self.shared.limits).into()));
         loop {
             // Each message moves the deadline to a later time. The timer follows only when it has fired too early.
@@ -122,7 +124,7 @@ impl WebSocket {
             // The socket comes last, so that a client that never pauses cannot delay the others.
             let event = tokio::select! {
                 biased;
-                () = self.connection.signalled() => Event::Signal,
+                () = connection.signalled() => Event::Signal,
                 () = &mut drain, if self.deadlines.drain.is_none() => {
                     self.deadlines.drain = Some(self.shared.drain.closing_time(now().instant));
                     continue;
@@ -132,7 +134,7 @@ impl WebSocket {
             };
             let has_timer_fired = matches!(event, Event::Deadline);
             // Boxed, because an idle WebSocket must not have the memory for this.
-            if let Err(closure) = Box::pin(self.handle_in_time(event, &mut socket)).await {
+            if let Err(closure) = Box::pin(self.handle_in_time(event, &mut socket, &connection)).await {
                 return (socket, closure);
             }
             if has_timer_fired {
@@ -145,8 +147,12 @@ impl WebSocket {
     }
 
     /// Handles an event. After [`Connection::close`], the peer has only a short time to read the replies.
-    async fn handle_in_time<S: Stream>(&mut self, event: Event, socket: &mut Socket<S>) -> Result<(), Closure> {
-        let connection = Arc::clone(&self.connection);
+    async fn handle_in_time<S: Stream>(
+        &mut self,
+        event: Event,
+        socket: &mut Socket<S>,
+        connection: &Connection,
+    ) -> Result<(), Closure> {
         let close_timeout = self.shared.limits.close_timeout;
         let overdue = async {
             let reason = connection.closed().await;
