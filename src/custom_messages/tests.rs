@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 use tokio::{net::TcpListener, sync::mpsc, time::timeout};
-use tokio_rustls::TlsAcceptor;
 
 use super::{
     quota::LocalAgents,
@@ -55,7 +54,7 @@ impl EchoServer {
         });
         tokio::spawn(async move {
             while let Ok((stream, remote)) = listener.accept().await {
-                if let Ok(stream) = TlsAcceptor::from(tls.config(remote)).accept(stream).await {
+                if let Ok(stream) = tls.accept(stream, remote).await {
                     tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service.clone()));
                 }
             }

@@ -14,15 +14,19 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use opamp_server::ListenerTls;
 use tokio::{
-    net::{TcpListener, TcpStream},
+    io::{AsyncRead, AsyncWrite},
+    net::TcpListener,
     task::AbortHandle,
     time::{sleep, timeout},
 };
-use tokio_rustls::TlsAcceptor;
+use tokio_io_timeout::TimeoutWriter;
 use tokio_util::either::Either;
 use tower::ServiceExt as _;
 
 const TLS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a client may read nothing of a response.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for an idle connection and for the head of a request. Most clients close theirs after 90 s, so they never
 /// use one that is closing.
@@ -64,6 +68,9 @@ impl HttpServer {
             {
                 oldest.abort();
             }
+            // A small event must not wait for the acknowledgement of the previous one. This fails only if the
+            // connection has ended.
+            let _ = stream.set_nodelay(true);
             let connection = serve_connection(stream, remote, self.router.clone(), self.tls.clone());
             let task = tokio::spawn(async move {
                 if let Err(error) = connection.await {
@@ -80,15 +87,15 @@ fn oldest_of_busiest<T>(open: &VecDeque<(IpAddr, T)>) -> Option<usize> {
 }
 
 async fn serve_connection(
-    stream: TcpStream,
+    stream: impl AsyncRead + AsyncWrite + Send + 'static,
     remote: SocketAddr,
     router: Router,
     tls: Option<ListenerTls>,
 ) -> anyhow::Result<()> {
-    // A small event must not wait for the acknowledgement of the previous one.
-    stream.set_nodelay(true)?;
+    let mut stream = Box::pin(TimeoutWriter::new(stream));
+    stream.as_mut().set_timeout_pinned(Some(WRITE_TIMEOUT));
     let stream = match tls {
-        Some(tls) => Either::Left(timeout(TLS_TIMEOUT, TlsAcceptor::from(tls.config(remote)).accept(stream)).await??),
+        Some(tls) => Either::Left(timeout(TLS_TIMEOUT, tls.accept(stream, remote)).await??),
         None => Either::Right(stream),
     };
     let service = service_fn(move |mut request: Request<Incoming>| {
@@ -102,11 +109,27 @@ async fn serve_connection(
 
 #[cfg(test)]
 mod tests {
+    use tokio::{
+        io::{AsyncWriteExt as _, duplex},
+        time::Instant,
+    };
+
     use super::*;
 
     #[test]
     fn address_with_the_most_connections_loses_its_oldest() {
         let open = VecDeque::from([1_u8, 2, 3, 2].map(|host| (IpAddr::from([10, 0, 0, host]), ())));
         assert_eq!(oldest_of_busiest(&open), Some(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_that_does_not_read_is_disconnected_after_10_seconds() {
+        let (mut client, stream) = duplex(1_000);
+        client.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+        let router = Router::new().fallback(async || "x".repeat(2_000));
+        let start = Instant::now();
+        let connection = serve_connection(stream, ([127, 0, 0, 1], 40_000).into(), router, None);
+        timeout(Duration::from_secs(3_600), connection).await.unwrap().unwrap_err();
+        assert_eq!(start.elapsed().as_secs(), 10);
     }
 }

@@ -19,7 +19,7 @@ use super::{
     tls::{FailedTlsHandshake, ListenerTls, TlsConnection, perform_handshake},
 };
 
-/// rustls reads the header and the payload of a record separately. With a buffer of this size, a heartbeat still takes
+/// The header and the payload of a record are read separately. With a buffer of this size, a heartbeat still takes
 /// one system call. Longer reads bypass the buffer.
 const SHORT_RECORD_BYTES: usize = 128;
 

@@ -10,10 +10,7 @@ use opamp::{
     time::{Rate, TokenBucket},
 };
 use parking_lot::Mutex;
-use tokio::{
-    sync::{Notify, Semaphore},
-    time::sleep_until,
-};
+use tokio::{sync::Notify, time::sleep_until};
 
 use super::{clock::now, limits::Limits};
 
@@ -30,7 +27,7 @@ pub struct ConnectionLimiter {
     websockets: Arc<Mutex<FairShares>>,
     unreported: Arc<Mutex<FairShares>>,
     /// The places of the handshakes that wait for their turn.
-    handshake_places: Semaphore,
+    handshake_places: Arc<Mutex<FairShares>>,
     /// Handshakes wait for this lock in order.
     handshakes: tokio::sync::Mutex<TokenBucket>,
     handshake_rate: Rate,
@@ -99,7 +96,7 @@ impl ConnectionLimiter {
             max_unauthenticated: limits.unauthenticated,
             websockets: Arc::new(Mutex::new(FairShares::new(limits.connections))),
             unreported: Arc::new(Mutex::new(FairShares::new(limits.unreported))),
-            handshake_places: Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS)),
+            handshake_places: Arc::new(Mutex::new(FairShares::new(places.max(1)))),
             handshakes: tokio::sync::Mutex::default(),
             // Timers are late by up to a millisecond, so the server may catch up with the handshakes of 10 ms.
             handshake_rate: Rate::per_second(rate, rate.div_ceil(100)),
@@ -141,10 +138,10 @@ impl ConnectionLimiter {
         self.evictable.lock().by_number.remove(&slot.number.lock()).map(|_| permit)
     }
 
-    /// Waits for the turn of a new handshake. Returns `false` at once if too many are already waiting. A client that
-    /// disconnects leaves its place to the next one.
-    pub async fn handshake_turn(&self) -> bool {
-        let Ok(_place) = self.handshake_places.try_acquire() else { return false };
+    /// Waits for the turn of a new handshake. Returns `false` at once if the client has used up its share of the queue.
+    /// Dropping the future leaves the place to the next one.
+    pub async fn handshake_turn(&self, client: ShareKey) -> bool {
+        let Some(_place) = SharePermit::acquire(&self.handshake_places, client) else { return false };
         let mut bucket = self.handshakes.lock().await;
         while let Err(next) = bucket.try_take(self.handshake_rate, now().instant) {
             sleep_until(next.into()).await;
@@ -203,7 +200,7 @@ impl Drop for Slot {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
+    use futures::{FutureExt, future::join_all};
 
     use super::*;
 
@@ -236,6 +233,16 @@ mod tests {
         drop(permit);
         assert!(limiter.websocket(&second, ShareKey::default()).is_some());
         assert_eq!(limiter.state().0, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_client_cannot_fill_the_queue_of_handshakes() {
+        let limits = Limits { handshakes_per_second: 2, handshake_queue: 20, ..Limits::default() };
+        let limiter = ConnectionLimiter::new(&limits);
+        let (attacker, honest) = (ShareKey::of("token", Some("lab")), ShareKey::of("token", Some("shop")));
+        let attack = join_all((0..30).map(|_| limiter.handshake_turn(attacker)));
+        let (_, is_served) = tokio::join!(biased; attack, limiter.handshake_turn(honest));
+        assert!(is_served);
     }
 
     #[test]

@@ -27,6 +27,9 @@ pub enum Rejection {
     /// The WebSocket handshake is invalid.
     #[error("this is not a valid WebSocket handshake: {0}")]
     Handshake(Box<tungstenite::Error>),
+    /// The key of the WebSocket handshake is invalid (RFC 6455 §4.2.1).
+    #[error("Sec-WebSocket-Key must be 16 bytes in base64")]
+    WebSocketKey,
     /// The client speaks another version of WebSocket. The response contains the supported one (RFC 6455 §4.4).
     #[error("Sec-WebSocket-Version must be 13")]
     WebSocketVersion,
@@ -101,9 +104,11 @@ impl Rejection {
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::MediaType | Self::UnknownCoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::WebSocketVersion => StatusCode::UPGRADE_REQUIRED,
-            Self::Handshake(_) | Self::ClientCertificate(_) | Self::CorruptGzip(_) | Self::BrokenBody(_) => {
-                StatusCode::BAD_REQUEST
-            }
+            Self::Handshake(_)
+            | Self::WebSocketKey
+            | Self::ClientCertificate(_)
+            | Self::CorruptGzip(_)
+            | Self::BrokenBody(_) => StatusCode::BAD_REQUEST,
             Self::Refused(ConnectionRefusal::Unauthorized { .. }) => StatusCode::UNAUTHORIZED,
             Self::Refused(ConnectionRefusal::TooManyFailures { .. }) => StatusCode::TOO_MANY_REQUESTS,
             Self::Store(StoreError::TooLarge(_)) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -129,6 +134,7 @@ impl Rejection {
             | Self::Method
             | Self::MediaType
             | Self::Handshake(_)
+            | Self::WebSocketKey
             | Self::WebSocketVersion
             | Self::ClientCertificate(_)
             | Self::SlowBody

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use axum::{Extension, body::Body, extract::Request, response::Response};
-use http::{Method, request::Parts};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use http::{HeaderMap, Method, header, request::Parts};
 use tokio_tungstenite::tungstenite::handshake::server::create_response_with_body;
 
 use super::{
@@ -33,6 +34,9 @@ pub async fn open_websocket(
         return Err(Rejection::Method);
     }
     let mut response = create_response_with_body(&request, Body::empty).map_err(Rejection::of_handshake)?;
+    if !has_valid_key(request.headers()) {
+        return Err(Rejection::WebSocketKey);
+    }
     let (request, _) = request.into_parts();
     let admission = tokio::select! {
         biased;
@@ -42,6 +46,12 @@ pub async fn open_websocket(
     http.upgrade(admission);
     response.extensions_mut().insert(HandshakeOutcome::Opened);
     Ok(response)
+}
+
+/// Returns whether the key is 16 bytes in base64 (RFC 6455 §4.2.1). tungstenite accepts any text.
+fn has_valid_key(headers: &HeaderMap) -> bool {
+    let Some(key) = headers.get(header::SEC_WEBSOCKET_KEY) else { return false };
+    STANDARD.decode(key).is_ok_and(|nonce| nonce.len() == 16)
 }
 
 /// Admits a client that may open a WebSocket, if the server has capacity (AUTH-02, THR-04).
@@ -58,7 +68,7 @@ async fn admit(request: &Parts, peer: &Peer, http: &HttpConnection) -> Result<Ad
     }
 
     let _waiting = GaugeGuard::new(&shared.metrics.handshakes_waiting);
-    if !shared.limiter.handshake_turn().await {
+    if !shared.limiter.handshake_turn(connection.share).await {
         return Err(Overload::Handshakes.into());
     }
     let unreported = shared.limiter.unreported(connection.share).ok_or(Overload::Unreported)?;

@@ -32,7 +32,7 @@ async fn handshakes_beyond_the_queue_limit_get_503() {
     let harness = Harness::new(Limits { handshakes_per_second: 10, handshake_queue: 20, ..Limits::default() });
     let responses = join_all((0..30).map(|_| async { harness.dial().await.handshake(&[]).await })).await;
     let (opened, refused): (Vec<_>, Vec<_>) = responses.iter().partition(|response| response.status == 101);
-    assert_eq!((opened.len(), refused.len()), (21, 9), "one at once, twenty that waited");
+    assert_eq!((opened.len(), refused.len()), (19, 11), "one at once, and nine tenths of twenty that waited");
     for response in refused {
         assert_eq!(response.status, 503);
         assert!((30..=60).contains(&response.retry_after()));

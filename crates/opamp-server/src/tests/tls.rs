@@ -363,3 +363,36 @@ async fn client_without_memory_for_a_record_is_told_to_retry_later() {
     socket.send(&[1; 16_000]).await;
     assert_eq!(socket.receive().await, Frame::Close(Some(1013)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn http_client_without_memory_for_a_record_is_told_to_retry_later() {
+    let memory = MemoryBudget::new(1 << 20);
+    let secured = TlsHarness::with(Proxies::default(), Limits { memory: memory.clone(), ..Limits::default() });
+    let mut poll = secured.client(None).await;
+    // The client pays for the records after the head, which tells who it is. The interim response confirms that.
+    let head = "POST /v1/opamp HTTP/1.1\r\nHost: opamp.example.com\r\nContent-Type: application/x-protobuf\r\n\
+                Content-Length: 16000\r\nExpect: 100-continue\r\n\r\n";
+    poll.write(head.as_bytes()).await;
+    assert_eq!(poll.response().await.status, 100);
+
+    // The rest of the share has room for the body, but not for its record in the two buffers of rustls.
+    let account = memory.account(ShareKey::default());
+    let mut taken = account.empty();
+    while taken.resize_in_transit(taken.bytes() + 1_000).is_ok() {}
+    taken.resize(taken.bytes() - 20_000).unwrap();
+    poll.write(&[1; 16_000]).await;
+    let response = poll.response().await;
+    assert_eq!(response.status, 503, "{response:?}");
+    assert!(response.retry_after() > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn websocket_continues_after_a_key_update() {
+    let secured = TlsHarness::new();
+    let mut socket = secured.client(None).await;
+    socket.upgrade().await;
+    let start = Instant::now();
+    socket.0.get_mut().1.refresh_traffic_keys().unwrap();
+    echo(&mut socket).await;
+    assert_eq!(passed(start).as_secs(), 0, "no timer had to wake the server");
+}

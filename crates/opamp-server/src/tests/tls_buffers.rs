@@ -184,3 +184,16 @@ fn client_pays_for_a_record_that_it_does_not_read() {
     server.flush().now_or_never().unwrap().unwrap();
     assert_eq!(account.used(), 0);
 }
+
+#[test]
+fn other_tasks_get_a_turn_after_each_key_update() {
+    let (mut client, mut server) = connect(&TLS13);
+    for _ in 0..20 {
+        client.tls.refresh_traffic_keys().unwrap();
+    }
+    client.send(b"x");
+    for _ in 0..20 {
+        assert_eq!(read(&mut server), (Vec::new(), None));
+    }
+    assert_eq!(read(&mut server), (b"x".to_vec(), None));
+}

@@ -88,6 +88,7 @@ async fn invalid_websocket_handshake_gets_the_matching_status() {
     let harness = Harness::new(Limits::default());
     for (headers, status) in [
         (&["Upgrade: websocket", "Connection: Upgrade", "Sec-WebSocket-Version: 13"][..], 400),
+        (&["Upgrade: websocket", "Connection: Upgrade", "Sec-WebSocket-Version: 13", "Sec-WebSocket-Key: eA=="], 400),
         (
             &[
                 "Upgrade: websocket",
@@ -112,6 +113,7 @@ async fn invalid_websocket_frame_gets_the_matching_close_code() {
         ("garbage", vec![0xff; 100], 1002),
         ("not masked", vec![0x82, 2, 0, 0], 1002),
         ("close reason that is no text", frame(0x88, b"\x03\xe8\xff"), 1002),
+        ("only the header of a long ping", frame(0x89, &[0; 126])[..8].to_vec(), 1002),
         ("oversized", frame(0x82, &[0; 2_000]), 1009),
         ("oversized in parts", [frame(0x02, &[0; 900]), frame(0x80, &[0; 900])].concat(), 1009),
     ] {

@@ -1,6 +1,6 @@
 //! The TLS configuration of a handshake.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use rustls::{
     ConfigBuilder, Error, ServerConfig, WantsVerifier,
@@ -8,10 +8,13 @@ use rustls::{
     server::{NoServerSessionStorage, ProducesTickets},
     version::{TLS12, TLS13},
 };
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsAcceptor;
 
 use super::{
     client_certificates::{ClientCertificates, Verifier},
     server_certificate::ServerCertificate,
+    stream::{Ciphertext, TlsConnection},
 };
 
 /// The application protocol (RFC 7301). WebSockets need this one, and the server supports no other.
@@ -43,10 +46,19 @@ impl ListenerTls {
         Ok(Self { builder, certificate, clients, ticketer: aws_lc_rs::Ticketer::new()? })
     }
 
+    /// Performs a handshake on another port than that of OpAMP, with the same limits on the records of the client. The
+    /// caller limits the time, and the number of connections.
+    pub async fn accept<S>(&self, socket: S, remote: SocketAddr) -> io::Result<impl AsyncRead + AsyncWrite + use<S>>
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        let stream = TlsAcceptor::from(self.config(remote)).accept(Ciphertext::new(socket)).await?;
+        Ok(TlsConnection::new(stream))
+    }
+
     /// Returns the configuration for one handshake, with the address of its client. It consists of shared parts, so
     /// it costs little compared with the handshake.
-    #[must_use]
-    pub fn config(&self, remote: SocketAddr) -> Arc<ServerConfig> {
+    pub(super) fn config(&self, remote: SocketAddr) -> Arc<ServerConfig> {
         let builder = match &self.clients {
             Some(clients) => self.builder.clone().with_client_cert_verifier(Arc::new(Verifier {
                 certificates: Arc::clone(clients),

@@ -8,7 +8,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{
     acceptor::ListenerTls,
-    stream::{Ciphertext, RECORD_BYTES, TlsConnection},
+    stream::{Ciphertext, TlsConnection},
 };
 use crate::{metrics::TlsOutcome, stream::Stream};
 
@@ -47,10 +47,8 @@ pub async fn perform_handshake<S: Stream>(
     }
     let acceptor = TlsAcceptor::from(tls.config(remote));
     match acceptor.accept(Ciphertext::new(stream)).into_fallible().await {
-        Ok(mut stream) => {
-            let (_, session) = stream.get_mut();
-            session.set_buffer_limit(Some(RECORD_BYTES));
-            let is_resumed = session.handshake_kind() == Some(HandshakeKind::Resumed);
+        Ok(stream) => {
+            let is_resumed = stream.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed);
             Ok((TlsConnection::new(stream), if is_resumed { TlsOutcome::Resumed } else { TlsOutcome::Full }))
         }
         Err((error, ciphertext)) => {

@@ -13,13 +13,14 @@ use std::{
 use opamp::memory::{MemoryAccount, Reservation};
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
+use smallvec::SmallVec;
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
 
 use crate::stream::Stream;
 
 /// The size of the largest record (RFC 5246 §6.2.3), rounded up. rustls keeps at most one for a peer that does not read.
-pub const RECORD_BYTES: usize = 18 << 10;
+const RECORD_BYTES: usize = 18 << 10;
 
 /// Bytes that a peer may send without completing the handshake or a record with plaintext. rustls alone would keep
 /// 64 KiB for each of 15,000 peers. A `ClientHello`, or a client's certificate with its chain, has a few thousand bytes.
@@ -36,20 +37,25 @@ pub struct TlsConnection<S> {
     /// Boxed, because it has more than a kilobyte, and a future reserves space for every move of it.
     stream: Box<TlsStream<Ciphertext<S>>>,
     buffers: Arc<TlsBuffers>,
+    /// The last size that `buffers` has been told.
+    reported_bytes: usize,
 }
 
 /// Pays for the bytes that rustls holds, once the client is authenticated.
 #[derive(Default)]
 pub struct TlsBuffers(Mutex<Option<Reservation>>);
 
-/// The stream below rustls. A read ends with its record, and fails if rustls has read too much without a result.
+/// The stream below rustls. A read ends with its record. After each record without a result, other tasks get a turn,
+/// and a read fails if rustls has read too much without one.
 pub struct Ciphertext<S> {
     pub stream: S,
     /// The start of a header whose rest has not arrived.
-    header: Vec<u8>,
+    header: SmallVec<[u8; HEADER_BYTES]>,
     /// The missing bytes of the current record.
     missing_payload: usize,
     held: Held,
+    /// Other tasks have had a turn since the last byte.
+    has_yielded: bool,
 }
 
 /// The received bytes that rustls holds.
@@ -64,8 +70,10 @@ enum Held {
 impl<S: Stream> TlsConnection<S> {
     /// Takes a stream whose handshake is complete.
     pub fn new(mut stream: TlsStream<Ciphertext<S>>) -> Self {
-        stream.get_mut().0.record_result();
-        Self { stream: Box::new(stream), buffers: Arc::default() }
+        let (ciphertext, session) = stream.get_mut();
+        ciphertext.record_result();
+        session.set_buffer_limit(Some(RECORD_BYTES));
+        Self { stream: Box::new(stream), buffers: Arc::default(), reported_bytes: 0 }
     }
 
     /// Returns the certificates that the client sent in this handshake, or in the full handshake of a resumed session.
@@ -88,12 +96,18 @@ impl<S: Stream> TlsConnection<S> {
     }
 
     /// Fails with [`OverBudget`](opamp::memory::OverBudget) if the client cannot pay for what rustls holds.
-    fn pay(&self) -> Result<()> {
+    fn pay(&mut self) -> Result<()> {
         let (ciphertext, tls) = self.stream.get_ref();
         // rustls keeps a record in one buffer, and its plaintext in another.
         let incoming = 2 * ciphertext.held.bytes().saturating_sub(FREE_RECORD_BYTES);
         let outgoing = if tls.wants_write() { RECORD_BYTES } else { 0 };
-        self.buffers.resize(incoming + outgoing)
+        let bytes = incoming + outgoing;
+        // Heartbeats are free, and need no lock.
+        if bytes == 0 && self.reported_bytes == 0 {
+            return Ok(());
+        }
+        self.reported_bytes = bytes;
+        self.buffers.resize(bytes)
     }
 
     /// Calls `write`. Only a write that must wait fails for lack of memory, so a client can learn why it is refused.
@@ -136,14 +150,29 @@ impl Held {
     }
 }
 
-impl<S> Ciphertext<S> {
+impl<S: Stream> Ciphertext<S> {
     pub fn new(stream: S) -> Self {
-        Self { stream, header: Vec::new(), missing_payload: 0, held: Held::Incomplete(0) }
+        Self { stream, header: SmallVec::new(), missing_payload: 0, held: Held::Incomplete(0), has_yielded: false }
     }
 
     /// Records that rustls has completed the handshake, or has returned plaintext.
     fn record_result(&mut self) {
         self.held = Held::Decrypted(self.held.bytes());
+    }
+
+    fn read_header_or_payload(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
+        let wanted = self.missing_bytes().min(buffer.remaining());
+        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(wanted));
+        ready!(Pin::new(&mut self.stream).poll_read(context, &mut part))?;
+        self.follow(part.filled());
+        let length = part.filled().len();
+        buffer.advance(length);
+        Poll::Ready(Ok(()))
+    }
+
+    fn is_after_record_without_result(&self) -> bool {
+        let is_between_records = self.header.is_empty() && self.missing_payload == 0;
+        is_between_records && matches!(self.held, Held::Incomplete(1..))
     }
 
     /// Returns how many bytes the current header or payload lacks.
@@ -154,6 +183,7 @@ impl<S> Ciphertext<S> {
     /// Follows at most [`Self::missing_bytes`].
     fn follow(&mut self, bytes: &[u8]) {
         self.held = Held::Incomplete(self.held.bytes() + bytes.len());
+        self.has_yielded = false;
         if self.missing_payload > 0 {
             self.missing_payload -= bytes.len();
             return;
@@ -189,12 +219,18 @@ impl<S: Stream> AsyncRead for Ciphertext<S> {
         if self.held.bytes() > INCOMPLETE_DATA_BYTES {
             return Poll::Ready(Err(Error::new(ErrorKind::InvalidData, "too much incomplete TLS data")));
         }
-        let wanted = self.missing_bytes().min(buffer.remaining());
-        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(wanted));
-        ready!(Pin::new(&mut self.stream).poll_read(context, &mut part))?;
-        self.follow(part.filled());
-        let length = part.filled().len();
-        buffer.advance(length);
+        // Such a record can be expensive, like a `KeyUpdate`, and no rate of messages counts it.
+        if self.is_after_record_without_result() && !self.has_yielded {
+            self.has_yielded = true;
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let is_at_header = self.missing_payload == 0;
+        ready!(self.read_header_or_payload(context, buffer))?;
+        // The payload has usually arrived with its header. If not, rustls asks again.
+        if is_at_header && self.missing_payload > 0 {
+            let _ = self.read_header_or_payload(context, buffer)?;
+        }
         Poll::Ready(Ok(()))
     }
 }

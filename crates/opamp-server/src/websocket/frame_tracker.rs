@@ -2,19 +2,24 @@
 
 use std::io::Cursor;
 
+use smallvec::SmallVec;
 use tokio_tungstenite::tungstenite::{
     Error,
+    error::ProtocolError,
     protocol::frame::{FrameHeader, coding::OpCode},
 };
 
 /// The length of the longest header of a frame (RFC 6455 §5.2).
 const HEADER_BYTES: usize = 14;
 
+/// The length of the longest payload of a control frame (RFC 6455 §5.5).
+const CONTROL_PAYLOAD_BYTES: u64 = 125;
+
 /// The position in the frames of one client.
 #[derive(Debug, Default)]
 pub struct FrameTracker {
     /// The start of a header whose rest has not arrived.
-    header: Vec<u8>,
+    header: SmallVec<[u8; HEADER_BYTES]>,
     /// The missing bytes of the current frame.
     missing_payload: usize,
     /// The announced bytes of a message whose last frame has not begun.
@@ -28,7 +33,7 @@ pub struct FrameTracker {
 }
 
 impl FrameTracker {
-    /// Follows the next bytes of the client. Fails for an undefined opcode.
+    /// Follows the next bytes of the client. Fails for an undefined opcode, and for a long control frame.
     pub fn follow(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         loop {
             let payload = self.missing_payload.min(bytes.len());
@@ -49,6 +54,10 @@ impl FrameTracker {
         let Some((header, length)) = FrameHeader::parse(&mut cursor)? else { return Ok(&[]) };
         let header_length = usize::try_from(cursor.position()).unwrap_or(HEADER_BYTES);
         self.header.clear();
+        // tungstenite checks this only after it has stored the payload.
+        if matches!(header.opcode, OpCode::Control(_)) && length > CONTROL_PAYLOAD_BYTES {
+            return Err(ProtocolError::ControlFrameTooBig.into());
+        }
         self.begin_frame(&header, usize::try_from(length).unwrap_or(usize::MAX));
         Ok(&bytes[header_length - known..])
     }
@@ -62,7 +71,6 @@ impl FrameTracker {
         }
         // A control frame may come between the fragments of a message.
         if let OpCode::Control(_) = header.opcode {
-            self.largest_message = self.largest_message.max(length);
             return;
         }
         let message = self.fragmented.unwrap_or(0).saturating_add(length);
