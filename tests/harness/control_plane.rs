@@ -12,6 +12,7 @@ use kube::{
     Client, Config,
     config::{KubeConfigOptions, Kubeconfig},
 };
+use serde_json::Value;
 
 use super::{guardian, wait_for};
 
@@ -110,6 +111,17 @@ impl ControlPlane {
     fn control(&self, verb: &str, component: Component) {
         let folder = self.folder.as_deref().expect("only a local control plane is disturbed");
         script("ctl.sh", &[&folder.display().to_string(), verb, component.name()]).expect("ctl.sh does as told");
+    }
+
+    /// Applies objects. `namespace` is for those that name none.
+    pub fn apply(&self, namespace: Option<&str>, objects: &[Value]) {
+        // The API server validates them anyway. kubectl would first read all its schemas, which takes most of its time.
+        let mut arguments = vec!["apply", "--server-side", "--force-conflicts", "--validate=false", "-f", "-"];
+        if let Some(namespace) = namespace {
+            arguments.extend(["--namespace", namespace]);
+        }
+        let documents: Vec<String> = objects.iter().map(Value::to_string).collect();
+        self.kubectl(&arguments, &documents.join("\n---\n"));
     }
 
     /// Runs kubectl with this input and returns what it printed.

@@ -47,9 +47,8 @@ pub fn apply(cluster: &ControlPlane, file: &str, system: &str, served: &str) {
     let path = format!("{}/config/rbac/{file}", env!("CARGO_MANIFEST_DIR"));
     let roles = std::fs::read_to_string(path).expect("the operator's roles are in the repository");
     let documents: Vec<Value> = serde_saphyr::from_multiple(&roles).expect("they are YAML");
-    let relocated = documents.into_iter().map(|document| relocated(document, system, served).to_string());
-    let relocated = relocated.collect::<Vec<_>>().join("\n---\n");
-    cluster.kubectl(&["apply", "--server-side", "-f", "-"], &relocated);
+    let objects: Vec<Value> = documents.into_iter().map(|document| relocated(document, system, served)).collect();
+    cluster.apply(None, &objects);
 }
 
 /// Deletes what is not deleted with its namespace.

@@ -33,7 +33,7 @@ static FREE_PLACES: Semaphore = Semaphore::const_new(PLACES as usize);
 /// to them leaves places empty until the slowest running test has ended.
 static QUEUE: Mutex<()> = Mutex::const_new(());
 
-/// The environment of one test. It begins when a place is free, and is deleted after the test.
+/// The environment of one test. It begins when a place is free, and no other test uses it.
 pub struct Scenario {
     /// The cluster.
     pub cluster: Arc<ControlPlane>,
@@ -116,9 +116,8 @@ impl Scenario {
     }
 
     fn prepare(&self) {
-        for namespace in [&self.namespace, &self.system] {
-            self.cluster.kubectl(&["create", "namespace", namespace], "");
-        }
+        let namespace = |name| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+        self.apply(&[namespace(&self.namespace), namespace(&self.system)]);
         roles::apply(&self.cluster, self.roles.file(), &self.system, &self.namespace);
     }
 
@@ -218,9 +217,7 @@ impl Scenario {
 
     /// Applies objects in this test's namespace.
     pub fn apply(&self, objects: &[Value]) {
-        let documents: Vec<String> = objects.iter().map(Value::to_string).collect();
-        let arguments = ["-n", &self.namespace, "apply", "--server-side", "--force-conflicts", "-f", "-"];
-        self.cluster.kubectl(&arguments, &documents.join("\n---\n"));
+        self.cluster.apply(Some(&self.namespace), objects);
     }
 
     /// Applies `config/samples`, in this test's namespace.
@@ -314,6 +311,10 @@ impl Drop for Scenario {
             eprintln!("logs are kept in {}", self.folder.display());
         } else {
             let _ = std::fs::remove_dir_all(&self.folder); // a leftover in the folder for temporary files does no harm
+        }
+        // A local control plane ends with the tests. To empty a namespace would only take its time from the next test.
+        if self.cluster.is_local() {
+            return;
         }
         // Does not wait, because the deletion of a namespace takes seconds.
         for namespace in [&self.namespace, &self.system] {
