@@ -19,7 +19,9 @@ RAISE_FILE_LIMIT := ulimit -Sn hard
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
+# The property tests take a third of the time. `make unit` and `make test` run them with all their cases.
 .PHONY: check
+check: export PROPTEST_CASES ?= 8
 check: fmt clippy unit ## Check format and lints, and run the unit tests: the loop while you work
 
 # Many tests measure time. So everything is compiled first, and then one group of tests runs at a time, the fastest first.
