@@ -5,7 +5,7 @@
 
 use std::str::FromStr;
 
-use tracing_subscriber::filter::{ParseError, Targets};
+use tracing_subscriber::filter::{LevelFilter, Targets};
 
 /// The names of all our crates start with this.
 const OWN_CRATES: &str = "opamp";
@@ -15,42 +15,52 @@ const OWN_CRATES: &str = "opamp";
 pub struct LogFilter(Targets);
 
 /// Why a text is not a [`LogFilter`].
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Eq, PartialEq, thiserror::Error)]
 pub enum LogFilterError {
-    /// The text is not a list of levels and `module=level`.
-    #[error(transparent)]
-    Syntax(#[from] ParseError),
-    /// The text names a library, or misspells a level.
+    /// The text names a library, or misspells a module.
     #[error(
-        "{0} is neither a level nor a module of the operator, and libraries do not log because they could reveal \
-         secrets; use a level such as debug, or a module such as opamp_server=debug"
+        "{0:?} is no module of the operator, and libraries do not log because they could reveal secrets; use a module \
+         such as opamp_server or opamp_operator::bridge"
     )]
-    ForeignTarget(String),
+    Module(String),
+    /// A level is missing or misspelled.
+    #[error("{0:?} is no level; use off, error, warn, info, debug or trace")]
+    Level(String),
 }
 
 impl FromStr for LogFilter {
     type Err = LogFilterError;
 
     fn from_str(text: &str) -> Result<Self, LogFilterError> {
-        let requested: Targets = text.parse()?;
-        // `Targets` applies a default level to all crates.
-        let mut own = Targets::new();
-        if let Some(level) = requested.default_level() {
-            own = own.with_target(OWN_CRATES, level);
-        }
-        for (target, level) in requested {
-            if !target.starts_with(OWN_CRATES) {
-                return Err(LogFilterError::ForeignTarget(target));
+        let mut targets = Targets::new();
+        // A template may leave a comma at the end.
+        for directive in text.trim_end_matches(',').split(',').map(str::trim) {
+            let (module, level) = directive.split_once('=').unwrap_or((OWN_CRATES, directive));
+            if !is_own_module(module) {
+                return Err(LogFilterError::Module(module.to_owned()));
             }
-            own = own.with_target(target, level);
+            targets = targets.with_target(module, parse_level(level)?);
         }
-        Ok(Self(own))
+        Ok(Self(targets))
     }
 }
 
 impl From<LogFilter> for Targets {
     fn from(filter: LogFilter) -> Self {
         filter.0
+    }
+}
+
+fn is_own_module(name: &str) -> bool {
+    let is_path = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b':');
+    is_path && name.starts_with(OWN_CRATES)
+}
+
+fn parse_level(text: &str) -> Result<LevelFilter, LogFilterError> {
+    match text.parse() {
+        // tracing reads an empty text as `error`, which would turn off the audit log.
+        Ok(level) if !text.is_empty() => Ok(level),
+        Ok(_) | Err(_) => Err(LogFilterError::Level(text.to_owned())),
     }
 }
 
@@ -67,6 +77,7 @@ mod tests {
             ("trace", "opamp_server::websocket", Level::TRACE, true),
             ("trace", "tungstenite::protocol", Level::ERROR, false),
             ("trace", "kube_client::client", Level::ERROR, false),
+            ("info,", "opamp_operator::audit", Level::INFO, true),
             ("info,opamp_server=debug", "opamp_server::accept", Level::DEBUG, true),
             ("info,opamp_server=debug", "opamp_operator::audit", Level::INFO, true),
             ("info,opamp_server=debug", "opamp_operator::audit", Level::DEBUG, false),
@@ -78,9 +89,14 @@ mod tests {
 
     #[test]
     fn filter_that_names_a_library_or_no_level_is_rejected() {
-        for (filter, named) in [("info,tungstenite=trace", "tungstenite"), ("verbose", "verbose"), ("=trace", "")] {
-            let error = filter.parse::<LogFilter>().unwrap_err();
-            assert!(matches!(&error, LogFilterError::ForeignTarget(target) if target == named), "{filter}: {error}");
+        for (filter, expected) in [
+            ("info,tungstenite=trace", LogFilterError::Module("tungstenite".into())),
+            ("opamp-server=debug", LogFilterError::Module("opamp-server".into())),
+            ("=trace", LogFilterError::Module(String::new())),
+            ("verbose", LogFilterError::Level("verbose".into())),
+            ("info,,opamp_server=debug", LogFilterError::Level(String::new())),
+        ] {
+            assert_eq!(filter.parse::<LogFilter>().unwrap_err(), expected, "{filter}");
         }
     }
 }

@@ -34,6 +34,7 @@ impl Drain {
     /// second call has no effect.
     pub fn start(&self, connections: usize, within: Duration, now: Instant) {
         let share = within / u32::try_from(connections).unwrap_or(u32::MAX).max(1);
+        // In this order: a task that wakes up looks at the schedule.
         self.schedule.get_or_init(|| (now, self.spacing.min(share)));
         self.started.cancel();
     }
@@ -78,6 +79,17 @@ mod tests {
         for place in 0..3 {
             assert_eq!(drain.closing_time(now + Duration::from_secs(1)), now + Duration::from_millis(2) * place);
         }
+    }
+
+    #[test]
+    fn task_that_has_polled_many_times_sees_the_start() {
+        let drain = Drain::new(500);
+        let mut started = pin!(drain.started());
+        for _ in 0..3 {
+            assert!(started.as_mut().now_or_never().is_none());
+        }
+        drain.start(10, Duration::from_secs(10), Instant::now());
+        assert!(started.now_or_never().is_some());
     }
 
     #[test]

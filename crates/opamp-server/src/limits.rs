@@ -18,7 +18,8 @@ pub struct Limits {
     /// response.
     pub handshakes_per_second: u32,
     /// WebSocket handshakes that wait for their turn. Default 10,000: what [`Self::handshakes_per_second`] serves
-    /// within [`Self::handshake_wait`]. Clients share them fairly. Further handshakes get 503 and `Retry-After`.
+    /// within [`Self::handshake_wait`]. Clients share the places of the queue fairly. Further handshakes get 503
+    /// and `Retry-After`.
     pub handshake_queue: usize,
     /// Time that a handshake may wait for its turn. Default 10 s: common clients abort a handshake after 30 s or more.
     pub handshake_wait: Duration,

@@ -37,16 +37,16 @@ pub struct TlsConnection<S> {
     /// Boxed, because it has more than a kilobyte, and a future reserves space for every move of it.
     stream: Box<TlsStream<Ciphertext<S>>>,
     buffers: Arc<TlsBuffers>,
-    /// The last size that `buffers` has been told.
-    reported_bytes: usize,
+    /// Whether the last size of `buffers` was 0. It is while the client sends only heartbeats, which then need no lock.
+    was_free: bool,
 }
 
 /// Pays for the bytes that rustls holds, once the client is authenticated.
 #[derive(Default)]
 pub struct TlsBuffers(Mutex<Option<Reservation>>);
 
-/// The stream below rustls. A read ends with its record. After each record without a result, other tasks get a turn,
-/// and a read fails if rustls has read too much without one.
+/// The stream below rustls. A read ends with its record, and fails if rustls has read too much without a result. After
+/// the handshake, other tasks get a turn after each record without plaintext.
 pub struct Ciphertext<S> {
     pub stream: S,
     /// The start of a header whose rest has not arrived.
@@ -73,7 +73,7 @@ impl<S: Stream> TlsConnection<S> {
         let (ciphertext, session) = stream.get_mut();
         ciphertext.record_result();
         session.set_buffer_limit(Some(RECORD_BYTES));
-        Self { stream: Box::new(stream), buffers: Arc::default(), reported_bytes: 0 }
+        Self { stream: Box::new(stream), buffers: Arc::default(), was_free: true }
     }
 
     /// Returns the certificates that the client sent in this handshake, or in the full handshake of a resumed session.
@@ -102,11 +102,11 @@ impl<S: Stream> TlsConnection<S> {
         let incoming = 2 * ciphertext.held.bytes().saturating_sub(FREE_RECORD_BYTES);
         let outgoing = if tls.wants_write() { RECORD_BYTES } else { 0 };
         let bytes = incoming + outgoing;
-        // Heartbeats are free, and need no lock.
-        if bytes == 0 && self.reported_bytes == 0 {
+        let is_free = bytes == 0;
+        if is_free && self.was_free {
             return Ok(());
         }
-        self.reported_bytes = bytes;
+        self.was_free = is_free;
         self.buffers.resize(bytes)
     }
 
@@ -219,7 +219,7 @@ impl<S: Stream> AsyncRead for Ciphertext<S> {
         if self.held.bytes() > INCOMPLETE_DATA_BYTES {
             return Poll::Ready(Err(Error::new(ErrorKind::InvalidData, "too much incomplete TLS data")));
         }
-        // Such a record can be expensive, like a `KeyUpdate`, and no rate of messages counts it.
+        // A record without plaintext, like a `KeyUpdate`, can be expensive, and no rate of messages counts it.
         if self.is_after_record_without_result() && !self.has_yielded {
             self.has_yielded = true;
             context.waker().wake_by_ref();
@@ -227,9 +227,9 @@ impl<S: Stream> AsyncRead for Ciphertext<S> {
         }
         let is_at_header = self.missing_payload == 0;
         ready!(self.read_header_or_payload(context, buffer))?;
-        // The payload has usually arrived with its header. If not, rustls asks again.
+        // The payload has usually arrived with its header. If it is pending, rustls gets only the header.
         if is_at_header && self.missing_payload > 0 {
-            let _ = self.read_header_or_payload(context, buffer)?;
+            let _maybe_pending: Poll<()> = self.read_header_or_payload(context, buffer)?;
         }
         Poll::Ready(Ok(()))
     }
