@@ -10,7 +10,7 @@ use futures::{StreamExt as _, future::ready, stream::BoxStream};
 use k8s_openapi::NamespaceResourceScope;
 use kube::{
     Api, Client, Config, Resource, ResourceExt as _,
-    api::{ListParams, Patch, PatchParams},
+    api::{ListParams, ObjectList, Patch, PatchParams, Request},
     config::{KubeConfigOptions, Kubeconfig},
     runtime::{WatchStreamExt as _, reflector, watcher},
 };
@@ -187,22 +187,46 @@ pub(crate) async fn get<K: NamespacedKind>(api: &Api<K>, name: &str) -> Result<K
     api.get_opt(name).await?.with_context(|| format!("{} {name} not found in namespace {namespace}", K::kind(&())))
 }
 
-/// Lists the objects that match a field selector.
-pub(crate) async fn list<K: Clone + Debug + DeserializeOwned>(api: &Api<K>, fields: &str) -> Result<Vec<K>> {
-    let (mut objects, mut parameters) = (Vec::new(), ListParams::default().fields(fields).limit(PAGE_SIZE));
+/// Lists the objects that match a field selector. Skips those that it cannot decode, and tells the user.
+pub(crate) async fn list<K: Clone + DeserializeOwned + Resource>(api: &Api<K>, fields: &str) -> Result<Vec<K>> {
+    let client = api.clone().into_client();
+    let mut objects = Vec::new();
+    let mut parameters = ListParams::default().fields(fields).limit(PAGE_SIZE);
     loop {
-        let page = match api.list(&parameters).await {
+        let request = Request::new(api.resource_url()).list(&parameters)?;
+        let page: ObjectList<Value> = match client.request(request).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {
                 bail!("the cluster does not know the kinds of opamp.dev; install opamp-operator")
             }
             page => page?,
         };
-        objects.extend(page.items);
+        for item in page.items {
+            match decode(item) {
+                Ok(object) => objects.push(object),
+                Err(error) => note(&format!("{error:#}")),
+            }
+        }
         parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if parameters.continue_token.is_none() {
             return Ok(objects);
         }
     }
+}
+
+/// Decodes one object of a list. Its tenant can store dates that we cannot read, which must not hide other objects.
+pub(crate) fn decode<K: DeserializeOwned>(mut object: Value) -> Result<K> {
+    if let Ok(decoded) = K::deserialize(&object) {
+        return Ok(decoded);
+    }
+    // The operator never reads this field, so it still serves the object.
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.remove("managedFields");
+    }
+    K::deserialize(&object).with_context(|| {
+        let text = |path| object.pointer(path).and_then(Value::as_str).unwrap_or_default();
+        let (kind, name, namespace) = (text("/kind"), text("/metadata/name"), text("/metadata/namespace"));
+        format!("Skipping {kind} {name} -n {namespace}; repair or delete it. It cannot be decoded")
+    })
 }
 
 /// Yields all objects that match a field selector, after each change. Continues after errors.

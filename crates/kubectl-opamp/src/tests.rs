@@ -147,3 +147,14 @@ fn daemon_set_refers_to_no_object_of_the_quick_start() {
         assert!(!text.contains(leftover), "{leftover}");
     }
 }
+
+#[test]
+fn object_with_an_unreadable_date_is_named_or_read_without_its_managed_fields() {
+    const LATE: &str = "9999-12-31T23:59:59Z";
+    let mut object = serde_json::to_value(agent()).unwrap();
+    object["metadata"]["managedFields"] = json!([{"time": LATE}]);
+    assert_eq!(cluster::decode::<Agent>(object.clone()).unwrap().metadata, agent().metadata);
+
+    object["status"]["conditions"][0]["lastTransitionTime"] = LATE.into();
+    assert_contains(&cluster::decode::<Agent>(object).unwrap_err(), &[&format!("Skipping Agent {UID} -n shops")]);
+}
