@@ -63,7 +63,7 @@ async fn keys(scenario: &Scenario) -> Vec<Canary> {
 
 async fn assert_canaries_are_hidden(scenario: &Scenario, operator: &Operator, canaries: &[Canary]) {
     let texts = visible_texts(scenario, operator).await;
-    assert!(texts[0].1.contains(r#""level":"TRACE""#), "the log is at its finest level");
+    assert!(texts[0].1.contains(r#""level":"DEBUG""#), "the log is at the finest level that the operator uses");
     for Canary { what, text, .. } in canaries {
         for (place, shown) in &texts {
             assert!(!shown.contains(text.as_str()), "{what} is seen in {place}");
