@@ -27,17 +27,15 @@ check: fmt clippy unit ## Check format and lints, and run the unit tests: the lo
 # Many tests measure time. So everything is compiled first, and then one group of tests runs at a time, the fastest first.
 .PHONY: test
 test: tools fmt ## Run all checks and tests that need no root and no system packages
-	@$(call stage,Fetching and compiling; the first run takes long,$(SIDE_BY_SIDE) programs dist lint-and-compile)
-	@$(call stage,Unit tests and examples in the documentation,generated unit doctests)
-	@$(call stage,Packages and chart,package-files agents chart)
+	@$(call stage,Fetching and compiling; the first run takes long,$(SIDE_BY_SIDE) programs dist untimed-checks)
+	@$(call stage,Unit tests,unit)
 	@$(call stage,Tests with a real API server,integration)
 	@$(call stage,Tests with real agents,e2e)
 	@echo '== make test has passed'
 
 .PHONY: test-system
 test-system: system-tools ## Test the image, real pods and the live page; needs buildah, Chromium, and root or KIND=name
-	@$(call stage,The image in real pods,pods)
-	@$(call stage,The live page in a browser,browser)
+	@$(call stage,The image in real pods and the live page in a browser,--jobs pods browser)
 	@echo '== make test-system has passed'
 
 # Prints a title, and makes targets.
@@ -46,13 +44,18 @@ stage = echo "== $$(date +%T) $(1)" && $(MAKE) $(2)
 # With a number of jobs, cargo would also keep to that number. Several progress bars would overwrite each other.
 SIDE_BY_SIDE := --jobs CARGO_TERM_PROGRESS_WHEN=never
 
-# These steps share one target folder, so cargo runs only one at a time.
-.PHONY: lint-and-compile
-lint-and-compile:
+# Compiles the tests, and runs the checks that measure no time. They share one target folder, so one runs at a time.
+.PHONY: untimed-checks
+untimed-checks:
 	@$(MAKE) clippy
 	@$(MAKE) doc
 	cargo test --locked --workspace --no-run
 	@$(MAKE) plugin
+	@$(MAKE) generated
+	@$(MAKE) doctests
+	@$(MAKE) package-files
+	@$(MAKE) agents
+	@$(MAKE) chart
 
 .PHONY: tools
 tools: ## List what this machine lacks for `make test`, and how to get it
@@ -188,7 +191,7 @@ end_to_end = clients=$$(tests/e2e/clients.sh) && eval "$$clients" && $(RAISE_FIL
 BROWSER_TESTS := ui::
 
 .PHONY: e2e
-e2e: controlplane dist plugin ## Run end-to-end tests with real agents, about 15 minutes (TEST=name: only these tests)
+e2e: controlplane dist plugin ## Run end-to-end tests with real agents, about 12 minutes (TEST=name: only these tests)
 	tests/controlplane/certmanager.sh > /dev/null
 	$(call end_to_end,--skip $(BROWSER_TESTS) $(TEST))
 

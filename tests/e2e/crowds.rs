@@ -18,7 +18,7 @@ use tokio_tungstenite::tungstenite::{
 
 use super::hostile_websockets::bystanders;
 use crate::harness::{
-    Reached, Scenario, fleet,
+    Load, Reached, Scenario, fleet,
     http::{self, PROTOBUF},
     scripted::{Received, Refused, Socket, attribute, error_kind, full_report, heartbeat, new_uid},
     swarm::agents,
@@ -76,7 +76,7 @@ async fn connect_many(count: usize, address: SocketAddr) -> (Vec<(Box<Socket>, B
 #[tokio::test(flavor = "multi_thread")]
 async fn serves_10000_simultaneous_clients_directly_or_after_a_503() {
     raise_descriptor_limit();
-    let scenario = Scenario::begin_measuring("crowd").await;
+    let scenario = Scenario::begin_with("crowd", Load::Measuring).await;
     let (operator, swarm) = bystanders(&scenario).await;
     let (mut served, mut missing) = connect_many(CROWD, operator.listen).await;
     println!("10,000 at once: {} served, {missing} sent away", served.len());
@@ -107,7 +107,7 @@ async fn serves_10000_simultaneous_clients_directly_or_after_a_503() {
 #[tokio::test(flavor = "multi_thread")]
 async fn limits_websockets_without_a_first_message_to_2000() {
     raise_descriptor_limit();
-    let scenario = Scenario::begin_measuring("silent").await;
+    let mut scenario = Scenario::begin_with("silent", Load::Measuring).await;
     let (operator, swarm) = bystanders(&scenario).await;
     let before = operator.memory();
     let mut arrivals = JoinSet::new();
@@ -131,6 +131,7 @@ async fn limits_websockets_without_a_first_message_to_2000() {
     assert!(operator.memory().saturating_sub(before) < 256 << 20, "memory is bounded");
     assert_eq!(swarm.summary().await.connections, 5, "earlier agents stay connected");
 
+    scenario.let_others_run();
     let mut ends = JoinSet::new();
     for mut socket in open_sockets {
         ends.spawn(async move { socket.stays_silent_for(Duration::from_secs(60)).await });

@@ -6,7 +6,7 @@ use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::api::{Api, DeleteParams, ListParams};
 use serde_json::{Value, json};
 
-use crate::harness::{Kind, Reached, Scenario, fleet, remote_config, swarm::agents, wait_for};
+use crate::harness::{Kind, Load, Reached, Scenario, fleet, remote_config, swarm::agents, wait_for};
 
 const SOON: Duration = Duration::from_secs(60);
 /// A unique text.
@@ -70,7 +70,7 @@ async fn all_are_claimed_again(scenario: &Scenario) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_with_the_same_effective_config_share_one_redacted_secret() {
-    let scenario = Scenario::begin("effective").await;
+    let scenario = Scenario::begin_with("effective", Load::Waiting).await;
     let operator = scenario.operator().await;
     let config =
         |marker: &str| format!("exporters:\n  otlp:\n    headers:\n      x-team: {CANARY}\nmarker: {marker}\n");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Kind, Reached, Scenario,
+    Kind, Load, Reached, Scenario,
     operator::Operator,
     remote_config,
     resources::{collector_config, text},
@@ -127,7 +127,7 @@ async fn wait_for_revocation_list(scenario: &Scenario, operator: &Operator, seri
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_enrolls_with_a_token_renews_its_certificate_and_can_be_revoked() {
-    let scenario = Scenario::begin("enrol").await;
+    let scenario = Scenario::begin_with("enrol", Load::Waiting).await;
     let first = scenario.tls_replica("replica-0", &[]).await;
     let second = scenario.tls_replica("replica-1", &[]).await;
     apply_fleet(&scenario, &second.websocket(), "Manual", &json!({"duration": "1m", "renewBefore": "40s"}));

@@ -8,7 +8,7 @@ use prost::Message as _;
 
 use super::hostile_websockets::bystanders;
 use crate::harness::{
-    Scenario, fleet,
+    Load, Scenario, fleet,
     http::{self, PROTOBUF},
     scripted::{BAD_REQUEST, error_kind, full_report, new_uid},
     system,
@@ -88,7 +88,7 @@ async fn invalid_http_message_gets_a_bad_request_error_response() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn closes_connections_with_incomplete_http_requests() {
-    let scenario = Scenario::begin("half-requests").await;
+    let scenario = Scenario::begin_with("half-requests", Load::Waiting).await;
     let operator = scenario.operator().await;
     let head = http::head("POST", PATH, &[PROTOBUF, ("Content-Length", "100")]);
     let (half_head, half_body) = (&head[..head.len() - 2], format!("{head}0123456789"));

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::enrollment::{TOKEN, apply_fleet, ask_again_and_again, renewed};
 use crate::harness::{
-    CertManager, Condition, Kind, Operator, Reached, Scenario, Swarm,
+    CertManager, Condition, Kind, Load, Operator, Reached, Scenario, Swarm,
     forge::Forge,
     roles::Right,
     scripted::{BAD_REQUEST, Socket, error_kind, full_report, heartbeat, new_uid, uid_text},
@@ -105,7 +105,7 @@ async fn nothing_is_left_of_requests(scenario: &Scenario, selector: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fleet_is_not_ready_until_cert_manager_is_installed() {
-    let scenario = Scenario::begin_alone("absent").await;
+    let scenario = Scenario::begin_alone("absent", Load::Light).await;
     scenario.grant(Right::CertManager);
     let operator = scenario.tls_replica("replica-0", &[]).await;
     apply_fleet(&scenario, &operator.websocket(), "Automatic", &by_cert_manager("1h", "20m"));

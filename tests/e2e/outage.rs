@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::harness::{
-    Condition, Kind, Reached, Scenario,
+    Condition, Kind, Load, Reached, Scenario,
     control_plane::Component,
     fleet, remote_config,
     resources::{collector_config, name},
@@ -16,7 +16,7 @@ const AFTERWARDS: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_stay_connected_during_an_api_server_outage_and_status_catches_up() {
-    let scenario = Scenario::begin_alone("outage").await;
+    let scenario = Scenario::begin_alone("outage", Load::Waiting).await;
     let mut operator = scenario.operator().await;
     scenario.apply(&[
         remote_config("base").file("collector.yaml", &collector_config("v1")).build(),

@@ -9,7 +9,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::harness::{Kind, Reached, Scenario, fleet, remote_config, resources::text, swarm::agents, wait_for};
+use crate::harness::{Kind, Load, Reached, Scenario, fleet, remote_config, resources::text, swarm::agents, wait_for};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -58,7 +58,7 @@ fn base(level: &str) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn freezes_all_namespaces_but_shortens_only_the_freeze_of_a_named_fleet() {
     // In the shared cluster, this would freeze the fleets of other tests.
-    let scenario = Scenario::begin_alone("freeze").await;
+    let scenario = Scenario::begin_alone("freeze", Load::Light).await;
     let plugin = Plugin(&scenario, &scenario.namespace);
     let namespaces = [&scenario.namespace, &scenario.system];
     for namespace in namespaces {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::harness::{
-    Condition, Kind, Reached, Scenario, fleet, remote_config,
+    Condition, Kind, Load, Reached, Scenario, fleet, remote_config,
     resources::{collector_config, name, text},
     swarm::agents,
     wait_for,
@@ -64,7 +64,7 @@ async fn all_agents_apply_a_remote_config_and_its_changes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn applying_identical_yaml_again_causes_no_writes() {
-    let scenario = Scenario::begin("twice").await;
+    let scenario = Scenario::begin_with("twice", Load::Waiting).await;
     let operator = scenario.operator().await;
     let objects = [
         remote_config("base").file("collector.yaml", &collector_config("v1")).build(),

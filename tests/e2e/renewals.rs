@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 
 use super::enrollment::{TOKEN, apply_fleet};
 use crate::harness::{
-    Kind, Operator, Reached, Scenario,
+    Kind, Load, Operator, Reached, Scenario,
     swarm::{Swarm, agents},
     wait_for,
 };
@@ -142,7 +142,7 @@ async fn serials_in_use(swarms: [&Swarm; 2]) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renews_500_certificates_due_at_once_in_time_and_within_rate_limits() {
-    let mut scenario = Scenario::begin_measuring("renewals").await;
+    let mut scenario = Scenario::begin_with("renewals", Load::Heavy).await;
     let mut operator = scenario.tls_replica("replica-0", &[]).await;
     fleet(&scenario, &operator, "1m");
     let ca = scenario.ca().await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::harness::{
-    Kind, Reached, Scenario, fleet, remote_config, resources::collector_config, swarm::agents, wait_for,
+    Kind, Load, Reached, Scenario, fleet, remote_config, resources::collector_config, swarm::agents, wait_for,
 };
 
 const SOON: Duration = Duration::from_secs(20);
@@ -14,7 +14,7 @@ const GRACE: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_replica_disconnects_only_its_own_agents() {
-    let scenario = Scenario::begin("replicas").await;
+    let scenario = Scenario::begin_with("replicas", Load::Waiting).await;
     let mut first = scenario.replica("replica-0", &[]).await;
     let second = scenario.replica("replica-1", &[]).await;
     scenario.apply(&[

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::enrollment::{TOKEN, access, agent, apply_fleet, renewed};
-use crate::harness::{Kind, Reached, Scenario, changes::events, swarm::agents, wait_for};
+use crate::harness::{Kind, Load, Reached, Scenario, changes::events, swarm::agents, wait_for};
 
 const SOON: Duration = Duration::from_secs(20);
 /// Longer than a certificate of one minute is valid.
@@ -27,7 +27,7 @@ async fn assert_reenrollment_is_reported(scenario: &Scenario, log: &str, uid: &s
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_enrolling_after_certificate_expiry_keeps_its_uid_and_approval() {
-    let scenario = Scenario::begin("return").await;
+    let scenario = Scenario::begin_with("return", Load::Waiting).await;
     let operator = scenario.tls_replica("replica-0", &[]).await;
     apply_fleet(&scenario, &operator.websocket(), "Manual", &json!({"duration": "1m", "renewBefore": "20s"}));
     let ca = scenario.ca().await;
@@ -72,7 +72,7 @@ async fn agent_enrolling_after_certificate_expiry_keeps_its_uid_and_approval() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_issues_and_renews_key_and_certificate_for_agents_without_a_csr() {
-    let scenario = Scenario::begin("born").await;
+    let scenario = Scenario::begin_with("born", Load::Waiting).await;
     let operator = scenario.tls_replica("replica-0", &[]).await;
     apply_fleet(&scenario, &operator.websocket(), "Automatic", &json!({"duration": "1m", "renewBefore": "30s"}));
     let ca = scenario.ca().await;

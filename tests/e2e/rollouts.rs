@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::{
     collectors::pipeline_to,
     harness::{
-        Condition, Kind, Operator, Reached, Scenario, Supervisor, Swarm, fleet, remote_config, resources::text,
+        Condition, Kind, Load, Operator, Reached, Scenario, Supervisor, Swarm, fleet, remote_config, resources::text,
         swarm::agents, wait_for,
     },
 };
@@ -80,7 +80,7 @@ async fn bad_change_reaches_one_of_five_collectors_and_is_rolled_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn change_that_fails_on_half_of_2000_agents_reaches_only_the_first_step() {
-    let scenario = Scenario::begin_measuring("half").await;
+    let scenario = Scenario::begin_with("half", Load::Measuring).await;
     // A larger write budget only shortens the setup.
     let flags = ["--write-burst", "5000"];
     let replicas = [scenario.replica("replica-0", &flags).await, scenario.replica("replica-1", &flags).await];
@@ -130,7 +130,7 @@ async fn decisions_until_rollback(scenario: &Scenario, since: &Value) -> usize {
 /// different states.
 #[tokio::test(flavor = "multi_thread")]
 async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_each_step() {
-    let scenario = Scenario::begin_measuring("killed").await;
+    let scenario = Scenario::begin_with("killed", Load::Heavy).await;
     let flags = ["--write-burst", "20000"];
     let mut replicas = vec![scenario.replica("replica-0", &flags).await];
     let names: Vec<_> = (0..20).map(|number| format!("run-{number}")).collect();

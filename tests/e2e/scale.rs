@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::harness::{
-    Kind, Operator, Reached, Scenario, Swarm, changes::everything_but_leases, fleet, remote_config,
+    Kind, Load, Operator, Reached, Scenario, Swarm, changes::everything_but_leases, fleet, remote_config,
     resources::collector_config, swarm::agents, system::processor_seconds,
 };
 
@@ -44,7 +44,7 @@ async fn wait_until_reported(scenario: &Scenario, swarm: &Swarm, limit: Duration
 /// One test for three promises, because the idle time also refills the write budget that the setup has used.
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_agents_cause_no_writes_while_idle_and_apply_changes_in_time() {
-    let mut scenario = Scenario::begin_measuring("thousand").await;
+    let mut scenario = Scenario::begin_with("thousand", Load::Heavy).await;
     let mut operator = scenario.operator().await;
     let swarm = settled(&scenario, &operator).await;
     assert_no_writes_while_idle(&mut scenario, &mut operator, &swarm).await;

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::harness::{
-    Kind, Operator, Reached, Scenario, fleet, guardian, http,
+    Kind, Load, Operator, Reached, Scenario, fleet, guardian, http,
     real_clients::provided,
     remote_config,
     swarm::{Agents, agents},
@@ -82,7 +82,7 @@ fn request(path: &str, host: &str, header: &str) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failure_of_one_of_200_agents_appears_within_2_seconds() {
-    let scenario = Scenario::begin_measuring("page").await;
+    let scenario = Scenario::begin_with("page", Load::Measuring).await;
     let canaries = json!({"selector": {"matchAttributes": {"ring": "first"}}, "soak": "Manual"});
     let (mut operator, page) = replica(&scenario, "replica-0").await;
     create_fleet(&scenario, canaries).await;
@@ -139,7 +139,7 @@ async fn measure(operator: &mut Operator, page: SocketAddr) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn page_for_10000_agents_is_small_and_cheap() {
-    let scenario = Scenario::begin_measuring_alone("telemetry").await;
+    let scenario = Scenario::begin_alone("telemetry", Load::Measuring).await;
     // A larger write budget only shortens the setup.
     let operator = scenario.operator_with(&["--write-burst=50000"]).await;
     create_fleet(&scenario, json!({"agents": "20%", "soak": "Manual"})).await;

@@ -14,24 +14,17 @@ use kube::{
     api::{Api, DynamicObject, ListParams, Patch, PatchParams},
 };
 use serde_json::{Value, json};
-use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
 use super::{
     ControlPlane,
     api_proxy::ApiProxy,
     control_plane::client_config,
     operator::{Operator, OperatorSettings, Protection},
+    places::{Load, Places},
     resources::{Condition, Kind},
     roles::{self, Right, Roles},
     wait_for,
 };
-
-/// Maximum number of concurrent tests. Most of them wait most of the time, but the machine has few cores.
-const PLACES: u32 = 4;
-static FREE_PLACES: Semaphore = Semaphore::const_new(PLACES as usize);
-/// The queue of tests that need one place. Tests that need all places pass it and run in a row, because each switch
-/// to them leaves places empty until the slowest running test has ended.
-static QUEUE: Mutex<()> = Mutex::const_new(());
 
 /// The environment of one test. It begins when a place is free, and no other test uses it.
 pub struct Scenario {
@@ -49,49 +42,36 @@ pub struct Scenario {
     places: Places,
 }
 
-/// The places that a test takes.
-struct Places {
-    count: u32,
-    taken: Option<SemaphorePermit<'static>>,
-}
-
-impl Places {
-    async fn take(count: u32) -> Self {
-        let _turn = if count < PLACES { Some(QUEUE.lock().await) } else { None };
-        Self { count, taken: FREE_PLACES.acquire_many(count).await.ok() }
-    }
-}
-
 impl Scenario {
-    /// Begins on the cluster that tests share.
+    /// Begins a test with a light load on the cluster that tests share.
     pub async fn begin(name: &str) -> Self {
-        Self::on(name, ControlPlane::shared, Roles::Namespaced, Places::take(1).await).await
+        Self::begin_with(name, Load::Light).await
     }
 
-    /// Does the same while no other test runs, for measurements and for many agents.
-    pub async fn begin_measuring(name: &str) -> Self {
-        Self::on(name, ControlPlane::shared, Roles::Namespaced, Places::take(PLACES).await).await
+    /// Does the same for a test with another load.
+    pub async fn begin_with(name: &str, load: Load) -> Self {
+        Self::on(name, ControlPlane::shared, Roles::Namespaced, load).await
     }
 
-    /// Begins on a new control plane that the test may disturb. Its operator serves all namespaces.
-    pub async fn begin_alone(name: &str) -> Self {
-        Self::on(name, ControlPlane::private, Roles::ClusterWide, Places::take(1).await).await
-    }
-
-    /// Does the same while no other test runs. Its many objects then do not slow down later tests.
-    pub async fn begin_measuring_alone(name: &str) -> Self {
-        Self::on(name, ControlPlane::private, Roles::ClusterWide, Places::take(PLACES).await).await
+    /// Begins on a new control plane that the test may disturb or fill. Its operator serves all namespaces.
+    pub async fn begin_alone(name: &str, load: Load) -> Self {
+        Self::on(name, ControlPlane::private, Roles::ClusterWide, load).await
     }
 
     /// Creates another environment in the same cluster, for a test that mostly waits. Two operators in a cluster are
     /// possible only if each serves its own namespaces.
     pub async fn beside(&self, name: &str) -> Self {
-        Self::new(name, Arc::clone(&self.cluster), Roles::Namespaced, Places { count: 0, taken: None }).await
+        Self::new(name, Arc::clone(&self.cluster), Roles::Namespaced, Places::default()).await
     }
 
-    async fn on(name: &str, cluster: fn() -> Arc<ControlPlane>, roles: Roles, places: Places) -> Self {
+    async fn on(name: &str, cluster: fn() -> Arc<ControlPlane>, roles: Roles, load: Load) -> Self {
+        let places = Places::take(load).await;
         let cluster = tokio::task::spawn_blocking(cluster).await.expect("there is a control plane");
-        Self::new(name, cluster, roles, places).await
+        let mut scenario = Self::new(name, cluster, roles, places).await;
+        if load == Load::Waiting {
+            scenario.let_others_run();
+        }
+        scenario
     }
 
     async fn new(name: &str, cluster: Arc<ControlPlane>, roles: Roles, places: Places) -> Self {
@@ -107,12 +87,16 @@ impl Scenario {
         scenario
     }
 
-    /// Lets other tests run while this one waits for a long time. It continues after the tests that run then
-    /// have ended, and perhaps after one more.
+    /// Gives up the places of this test, because it mostly waits from now on.
+    pub fn let_others_run(&mut self) {
+        self.places = Places::default();
+    }
+
+    /// Lets other tests run while this one waits for a long time. It then continues as [`Load::Measuring`].
     pub async fn aside(&mut self, waiting: impl Future<Output = ()>) {
-        self.places.taken = None;
+        self.let_others_run();
         waiting.await;
-        self.places.taken = FREE_PLACES.acquire_many(self.places.count).await.ok();
+        self.places = Places::take(Load::Measuring).await;
     }
 
     fn prepare(&self) {

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{super::enrollment::enrollment_token, SOON, TOKEN, World};
 use crate::harness::{
-    Kind, Scenario,
+    Kind, Load, Scenario,
     caller::{BOTH, Outcome},
     fleet, remote_config,
     scripted::{attribute, full_report, new_uid, uid_text},
@@ -98,7 +98,7 @@ async fn sessions_of_one_token_fit_into_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_fleets_of_one_tenant_fit_into_memory() {
-    let world = World::within(Scenario::begin_measuring_alone("large-fleets").await, &[LIMIT_FLAG]).await;
+    let world = World::within(Scenario::begin_alone("large-fleets", Load::Heavy).await, &[LIMIT_FLAG]).await;
     let values: Vec<_> = (0..64).map(|number| format!("{number:016}")).collect();
     let requirements = vec![json!({"key": "a", "operator": "In", "values": values}); 32];
     // Each version replaces the previous one, often on another thread.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use self::environment::KillEnvironment;
 use crate::{
     enrollment::apply_fleet,
-    harness::{CertManager, Scenario, roles::Right, swarm::Agents},
+    harness::{CertManager, Load, Scenario, roles::Right, swarm::Agents},
     issuers::by_cert_manager,
 };
 
@@ -61,7 +61,7 @@ async fn external_issuer(environment: &KillEnvironment, endpoint: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_are_issued_renewed_and_revoked_despite_a_kill_at_each_write() {
-    let first = Scenario::begin("kills-agent-key").await;
+    let first = Scenario::begin_with("kills-agent-key", Load::Waiting).await;
     let (second, third) = (first.beside("kills-operator-key").await, first.beside("kills-cert-manager").await);
     tokio::join!(
         KillEnvironment::run(first, agent_key),
