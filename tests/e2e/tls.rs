@@ -8,15 +8,14 @@ use rustls::{
     pki_types::{CertificateDer, ServerName},
 };
 use serde_json::json;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-};
+use tokio::{io::AsyncReadExt as _, net::TcpStream};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::harness::{Operator, Scenario, wait_for};
+use crate::harness::{Operator, Scenario, http, wait_for};
 
 const SOON: Duration = Duration::from_secs(10);
+/// Maximum time for the start of the operator.
+const START: Duration = Duration::from_secs(60);
 const NAME: &str = "opamp.example.com";
 
 /// A self-signed server certificate.
@@ -53,7 +52,7 @@ async fn connect(operator: &Operator, shown: &Issued) -> io::Result<TlsStream<Tc
 }
 
 async fn is_answered(stream: &mut TlsStream<TcpStream>) {
-    stream.write_all(b"GET /v1/opamp HTTP/1.1\r\nHost: opamp.example.com\r\n\r\n").await.unwrap();
+    http::send(stream, b"GET /v1/opamp HTTP/1.1\r\nHost: opamp.example.com\r\n\r\n").await.unwrap();
     let mut status = [0; 12];
     stream.read_exact(&mut status).await.unwrap();
     assert_eq!(&status, b"HTTP/1.1 400", "it asked for nothing that is served");
@@ -67,7 +66,7 @@ async fn listener_reloads_its_certificate_from_the_secret() {
     let [first, second] = [Issued::new(), Issued::new()];
     let flags = ["--tls-secret", &secret];
     let (operator, ()) = tokio::join!(scenario.tls_replica("replica-0", &flags), async {
-        wait_for("the certificate is missed", SOON, async || {
+        wait_for("the certificate is missed", START, async || {
             let told = std::fs::read_to_string(&log).unwrap_or_default();
             if told.contains("the Secret with the listener's certificate does not exist") { Ok(()) } else { Err(told) }
         })

@@ -55,7 +55,7 @@ pub async fn exchange_over(wire: impl AsyncRead + AsyncWrite, request: &[u8]) ->
     let (mut reader, mut writer) = tokio::io::split(wire);
     let mut answer = Vec::new();
     let write = async {
-        let _ = writer.write_all(request).await; // refused halfway: the answer says why
+        let _ = send(&mut writer, request).await; // refused halfway: the answer says why
         std::future::pending::<()>().await;
     };
     let read = timeout(TIMEOUT, reader.read_to_end(&mut answer));
@@ -69,6 +69,12 @@ pub async fn exchange_over(wire: impl AsyncRead + AsyncWrite, request: &[u8]) ->
         (Ok(Err(error)), None) => Err(error),
         (Err(_), None) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer in {TIMEOUT:?}"))),
     }
+}
+
+/// Sends all of these bytes. A TLS stream keeps what its socket does not take at once, and reading does not send it.
+pub async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
 }
 
 /// Whether the server closes a connection on which it is sent only this, within a time.

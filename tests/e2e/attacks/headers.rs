@@ -6,10 +6,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use opamp::messages::ServerToAgent;
 use prost::Message as _;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    time::timeout,
-};
+use tokio::{io::AsyncReadExt as _, time::timeout};
 
 use super::{OTHER_TOKEN, TOKEN, World, report, try_both};
 use crate::harness::{
@@ -68,7 +65,7 @@ async fn authenticates_each_http_request_on_a_connection() {
     };
     let mut stream = world.caller().tls().await.expect("TLS");
     let token = format!("Authorization: Bearer {TOKEN}\r\n");
-    stream.write_all(&[request(&token), request("")].concat()).await.expect("they are sent");
+    http::send(&mut stream, &[request(&token), request("")].concat()).await.expect("they are sent");
     let (mut answers, mut part) = (String::new(), [0; 4_096]);
     while !answers.contains("HTTP/1.1 401") {
         let read = timeout(TIMEOUT, stream.read(&mut part)).await.expect("an answer").expect("bytes");

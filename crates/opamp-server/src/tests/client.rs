@@ -44,6 +44,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
 
     pub async fn write(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).await.unwrap();
+        self.0.flush().await.unwrap();
     }
 
     /// Sends a request with a body and its correct length, and returns the response.
@@ -56,6 +57,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.write((head + "\r\n").as_bytes()).await;
         // The server may reject a body before it has read all of it.
         let _ = self.0.write_all(body).await;
+        let _ = self.0.flush().await;
         self.response().await
     }
 

@@ -133,6 +133,7 @@ impl Agent {
         let request = "GET /v1/opamp HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
                        Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
         self.stream.write_all(request.as_bytes()).await?;
+        self.stream.flush().await?;
         let reply = self.read_reply().await?;
         ensure!(reply.starts_with(b"HTTP/1.1 101 "), "refused: {}", String::from_utf8_lossy(&reply));
         Ok(())
@@ -192,6 +193,7 @@ impl Agent {
         };
         message.encode(&mut request)?;
         self.stream.write_all(&request).await?;
+        self.stream.flush().await?;
         let reply = self.read_reply().await?;
         ensure!(
             self.transport != Transport::Http || reply.starts_with(b"HTTP/1.1 200 "),
