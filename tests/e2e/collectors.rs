@@ -121,6 +121,12 @@ async fn wait_until_ready(scenario: &Scenario) {
     scenario.condition((Kind::RemoteConfig, "exporter"), ("Ready", "True", "Valid"), SOON).await;
 }
 
+fn warnings(scenario: &Scenario) -> Vec<Value> {
+    let arguments = ["-n", &scenario.namespace, "get", "events", "--field-selector=type=Warning", "-o", "json"];
+    let list: Value = serde_json::from_str(&scenario.cluster.kubectl(&arguments, "")).expect("kubectl prints JSON");
+    list["items"].as_array().expect("a list").clone()
+}
+
 async fn assert_fault_is_reported(scenario: &Scenario, fault: &str) {
     let stalled = scenario.condition((Kind::Fleet, "edge"), ("Stalled", "True", "RolloutHalted"), SOON).await;
     for part in ["'exporters'", r#""otlphttp""#, fault] {
@@ -129,13 +135,17 @@ async fn assert_fault_is_reported(scenario: &Scenario, fault: &str) {
     scenario.condition((Kind::Fleet, "edge"), ("Ready", "False", "RolloutHalted"), SOON).await;
     scenario.condition((Kind::RemoteConfig, "exporter"), ("Stalled", "True", "AgentsFailed"), SOON).await;
 
-    let events = ["-n", &scenario.namespace, "get", "events", "--field-selector=type=Warning", "-o", "json"];
-    let events: Value = serde_json::from_str(&scenario.cluster.kubectl(&events, "")).expect("kubectl prints JSON");
-    let events = events["items"].as_array().expect("a list");
-    let of_fleet = events.iter().filter(|event| event["involvedObject"]["kind"] == "AgentFleet");
-    let of_fault = of_fleet.filter(|event| text(&event["message"]).contains(fault));
+    let is_of_fault =
+        |event: &Value| event["involvedObject"]["kind"] == "AgentFleet" && text(&event["message"]).contains(fault);
+    // The operator writes the event after the status.
+    let events = wait_for("an event names the fault", SOON, async || {
+        let events = warnings(scenario);
+        if events.iter().any(is_of_fault) { Ok(events) } else { Err(format!("{events:?}")) }
+    })
+    .await;
+    let of_fault = events.iter().filter(|event| is_of_fault(event));
     assert_eq!(of_fault.map(|event| text(&event["reason"])).collect::<Vec<_>>(), ["RolloutHalted"], "one event");
 
-    let objects = [scenario.list(Kind::Agent).await, scenario.list(Kind::Fleet).await, events.clone()].concat();
+    let objects = [scenario.list(Kind::Agent).await, scenario.list(Kind::Fleet).await, events].concat();
     assert!(!Value::from(objects).to_string().contains(SECRET), "no object contains the secret");
 }

@@ -104,21 +104,18 @@ impl Operator {
     async fn wait_until_ready(&mut self) {
         let admin = self.admin;
         let began = Instant::now();
-        let ended = timeout(START, async {
-            tokio::select! {
-                status = self.child.wait() => Some(status),
-                () = wait_for("the operator is ready", START, || async move {
-                    match http::get(admin, "/readyz").await {
-                        Ok(response) if response.status == 200 => Ok(()),
-                        Ok(response) => Err(format!("status {}", response.status)),
-                        Err(error) => Err(error.to_string()),
-                    }
-                }) => None,
+        let ready = wait_for("the operator is ready", START, || async move {
+            match http::get(admin, "/readyz").await {
+                Ok(response) if response.status == 200 => Ok(()),
+                Ok(response) => Err(format!("status {}", response.status)),
+                Err(error) => Err(error.to_string()),
             }
-        })
-        .await;
-        if let Ok(Some(status)) = ended {
-            panic!("the operator ended with {status:?} after {:?}:\n{}", began.elapsed(), self.log_tail());
+        });
+        tokio::select! {
+            () = ready => {}
+            status = self.child.wait() => {
+                panic!("the operator ended with {status:?} after {:?}:\n{}", began.elapsed(), self.log_tail());
+            }
         }
     }
 

@@ -10,8 +10,8 @@ static FREE_PLACES: Semaphore = Semaphore::const_new(PLACES as usize);
 /// waits among those of an earlier one.
 static QUEUES: [Mutex<()>; 4] = [const { Mutex::const_new(()) }; 4];
 
-/// What a test needs of the machine. Tests begin in this order: each change between the first three leaves places
-/// empty, and a long wait must not come last.
+/// What a test needs of the machine. Tests begin in this order. Those that need several places come first, so that
+/// places are rarely idle. `Waiting` comes before `Light`, so that the long waits overlap the rest.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Load {
     /// It has tight limits on time, so no other test holds a place.
@@ -42,6 +42,6 @@ impl Places {
             Load::Heavy => PLACES / 2,
             Load::Waiting | Load::Light => 1,
         };
-        Self { _permit: FREE_PLACES.acquire_many(count).await.ok() }
+        Self { _permit: Some(FREE_PLACES.acquire_many(count).await.expect("nothing closes the semaphore")) }
     }
 }
