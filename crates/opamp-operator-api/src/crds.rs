@@ -8,6 +8,8 @@
 //!   when it reads an object. The status keeps one default, `observedGeneration: -1`, so that a new object never looks
 //!   like a reconciled one.
 
+use std::sync::LazyLock;
+
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,
 };
@@ -22,9 +24,12 @@ use crate::{
 /// Returns the definitions of all kinds. Those that users write come first.
 #[must_use]
 pub fn all() -> Vec<CustomResourceDefinition> {
-    [AgentFleet::crd(), RemoteConfig::crd(), ConnectionSettings::crd(), AgentPackage::crd(), Agent::crd()]
-        .map(without_harmful_additions)
-        .into()
+    // Deriving the schemas takes much longer than copying them.
+    static DEFINITIONS: LazyLock<[CustomResourceDefinition; 5]> = LazyLock::new(|| {
+        [AgentFleet::crd(), RemoteConfig::crd(), ConnectionSettings::crd(), AgentPackage::crd(), Agent::crd()]
+            .map(without_harmful_additions)
+    });
+    DEFINITIONS.to_vec()
 }
 
 /// Returns all definitions as one YAML stream for `kubectl apply -f -`.
