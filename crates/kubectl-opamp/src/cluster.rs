@@ -19,7 +19,10 @@ use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::terminal::note;
+use crate::{
+    listing::{Item, Listing},
+    terminal::note,
+};
 
 /// Flux removes the fields of all managers whose names begin with `kubectl`.
 const FIELD_MANAGER: &str = "opamp-plugin";
@@ -48,9 +51,10 @@ pub(crate) struct ClusterArguments {
 impl ClusterArguments {
     /// Returns whether anything names a cluster. It may still be unreachable.
     pub fn is_configured(&self) -> bool {
+        let is_set = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
         self.kubeconfig.is_some()
             || self.context.is_some()
-            || ["KUBECONFIG", "KUBERNETES_SERVICE_HOST"].iter().any(|name| env::var_os(name).is_some())
+            || ["KUBECONFIG", "KUBERNETES_SERVICE_HOST"].into_iter().any(is_set)
             || env::home_dir().is_some_and(|home| home.join(".kube/config").exists())
     }
 }
@@ -189,57 +193,50 @@ pub(crate) async fn get<K: NamespacedKind>(api: &Api<K>, name: &str) -> Result<K
 
 /// Lists the objects that match a field selector. Skips those that it cannot decode, and tells the user.
 pub(crate) async fn list<K: Clone + DeserializeOwned + Resource>(api: &Api<K>, fields: &str) -> Result<Vec<K>> {
+    let Listing { objects, skipped } = list_with_skipped(api, fields).await?;
+    skipped.iter().for_each(|message| note(message));
+    Ok(objects)
+}
+
+/// Like [`list`], but leaves the skipped objects to the caller.
+pub(crate) async fn list_with_skipped<K: Clone + DeserializeOwned + Resource>(
+    api: &Api<K>,
+    fields: &str,
+) -> Result<Listing<K>> {
     let client = api.clone().into_client();
-    let mut objects = Vec::new();
+    let mut items = Vec::new();
     let mut parameters = ListParams::default().fields(fields).limit(PAGE_SIZE);
     loop {
         let request = Request::new(api.resource_url()).list(&parameters)?;
-        let page: ObjectList<Value> = match client.request(request).await {
+        let page: ObjectList<Item<K>> = match client.request(request).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {
                 bail!("the cluster does not know the kinds of opamp.dev; install opamp-operator")
             }
             page => page?,
         };
-        for item in page.items {
-            match decode(item) {
-                Ok(object) => objects.push(object),
-                Err(error) => note(&format!("{error:#}")),
-            }
-        }
+        items.extend(page.items);
         parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if parameters.continue_token.is_none() {
-            return Ok(objects);
+            return Ok(items.into_iter().collect());
         }
     }
-}
-
-/// Decodes one object of a list. Its tenant can store dates that we cannot read, which must not hide other objects.
-pub(crate) fn decode<K: DeserializeOwned>(mut object: Value) -> Result<K> {
-    if let Ok(decoded) = K::deserialize(&object) {
-        return Ok(decoded);
-    }
-    // The operator never reads this field, so it still serves the object.
-    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.remove("managedFields");
-    }
-    K::deserialize(&object).with_context(|| {
-        let text = |path| object.pointer(path).and_then(Value::as_str).unwrap_or_default();
-        let (kind, name, namespace) = (text("/kind"), text("/metadata/name"), text("/metadata/namespace"));
-        format!("Skipping {kind} {name} -n {namespace}; repair or delete it. It cannot be decoded")
-    })
 }
 
 /// Yields all objects that match a field selector, after each change. Continues after errors.
-pub(crate) fn watch<K: NamespacedKind>(api: Api<K>, fields: &str) -> BoxStream<'static, watcher::Result<Vec<K>>> {
+pub(crate) fn watch<K: NamespacedKind>(api: Api<K>, fields: &str) -> BoxStream<'static, watcher::Result<Listing<K>>> {
+    let api: Api<Item<K>> = match api.namespace().map(str::to_owned) {
+        Some(namespace) => Api::namespaced(api.into_client(), &namespace),
+        None => Api::all(api.into_client()),
+    };
     let (store, writer) = reflector::store();
-    #[expect(clippy::disallowed_methods, reason = "an error reaches only the user who runs the command")]
+    #[expect(clippy::disallowed_methods, reason = "an `Item` is always decoded")]
     let events = watcher(api, watcher::Config::default().fields(fields)).default_backoff().reflect(writer);
     let changes =
         events.filter(|event| ready(!matches!(event, Ok(watcher::Event::Init | watcher::Event::InitApply(_)))));
     let sorted = move || {
-        let mut objects: Vec<K> = store.state().into_iter().map(Arc::unwrap_or_clone).collect();
-        objects.sort_by_cached_key(|object| (object.namespace(), object.name_any()));
-        objects
+        let mut items = store.state();
+        items.sort_by_cached_key(|item| (item.namespace(), item.name_any()));
+        items.into_iter().map(Arc::unwrap_or_clone).collect()
     };
     changes.map(move |event| event.map(|_| sorted())).boxed()
 }

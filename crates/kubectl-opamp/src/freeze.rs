@@ -13,7 +13,8 @@ use opamp_operator_api::{
 use serde_json::json;
 
 use crate::{
-    cluster::{Cluster, as_arguments, list, patch},
+    cluster::{Cluster, as_arguments, list_with_skipped, patch},
+    listing::Listing,
     terminal::{count, note, report, say},
 };
 
@@ -44,14 +45,16 @@ fn future_time(text: &str) -> Result<Timestamp> {
 pub(crate) async fn run(names: &FleetNames, until: Option<Timestamp>, cluster: &Cluster<'_>) -> Result<ExitCode> {
     // Another team may have a fleet with the same name.
     let api = if names.fleets.is_empty() { cluster.requested() } else { cluster.writable()? };
-    let mut fleets: Vec<AgentFleet> = list(&api, "").await?;
+    let Listing::<AgentFleet> { objects: mut fleets, skipped } = list_with_skipped(&api, "").await?;
+    skipped.iter().for_each(|message| note(message));
     fleets.retain(|fleet| names.fleets.is_empty() || names.fleets.contains(&fleet.name_any()));
     for name in &names.fleets {
         ensure!(fleets.iter().any(|fleet| fleet.name_any() == *name), "fleet {name} not found; check -n");
     }
     ensure!(!fleets.is_empty(), "found no fleet; use -n or -A");
     let change = json!({"metadata": {"annotations": {FREEZE_ANNOTATION: until.map(|end| end.to_string())}}});
-    let (done, mut failed) = (until.map_or_else(|| "unfrozen".into(), |end| format!("frozen until {end}")), 0);
+    let done = until.map_or_else(|| "unfrozen".into(), |end| format!("frozen until {end}"));
+    let mut failed = if names.fleets.is_empty() { skipped.len() } else { 0 };
     for fleet in &fleets {
         let title = format!("{}/{}", fleet.namespace().unwrap_or_default(), fleet.name_any());
         if let Some(Freeze::Until(end)) = until.and_then(|until| Freeze::of(fleet, until))

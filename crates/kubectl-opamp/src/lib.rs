@@ -9,6 +9,7 @@ mod diff;
 mod enroll;
 mod explain;
 mod freeze;
+mod listing;
 mod plan;
 mod restart;
 mod rollout;

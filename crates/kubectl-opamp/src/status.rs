@@ -16,7 +16,8 @@ use opamp_operator_api::{
 };
 
 use crate::{
-    cluster::{Cluster, as_arguments, list, watch},
+    cluster::{Cluster, as_arguments, list_with_skipped, watch},
+    listing::Listing,
     terminal::{BOLD, GREEN, Page, RED, YELLOW, count, table},
 };
 
@@ -33,12 +34,12 @@ pub(crate) struct StatusArguments {
 
 pub(crate) async fn run(arguments: &StatusArguments, cluster: &Cluster<'_>) -> Result<ExitCode> {
     let (fleet_api, agent_api) = (cluster.readable().await?, cluster.readable().await?);
-    let (mut fleets, mut unmatched) = (list(&fleet_api, "").await?, list(&agent_api, WITHOUT_FLEET).await?);
+    let (mut fleets, mut unmatched) =
+        (list_with_skipped(&fleet_api, "").await?, list_with_skipped(&agent_api, WITHOUT_FLEET).await?);
     let mut screen = render(&fleets, &unmatched);
     screen.print()?;
     if !arguments.watch {
-        let has_fault = fleets.iter().any(|fleet| FleetSummary::of(fleet).health == FleetHealth::Faulty);
-        return Ok(u8::from(has_fault).into());
+        return Ok(u8::from(has_fault(&fleets)).into());
     }
     let (mut fleet_changes, mut agent_changes) = (watch(fleet_api, ""), watch(agent_api, WITHOUT_FLEET));
     loop {
@@ -52,6 +53,12 @@ pub(crate) async fn run(arguments: &StatusArguments, cluster: &Cluster<'_>) -> R
         }
         screen.redraw(page)?;
     }
+}
+
+/// Returns whether a fleet is faulty. One that cannot be decoded counts as faulty, because its state is unknown.
+pub(crate) fn has_fault(fleets: &Listing<AgentFleet>) -> bool {
+    let is_faulty = |fleet| FleetSummary::of(fleet).health == FleetHealth::Faulty;
+    !fleets.skipped.is_empty() || fleets.objects.iter().any(is_faulty)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -120,18 +127,22 @@ impl<'a> FleetSummary<'a> {
     }
 }
 
-pub(crate) fn render(fleets: &[AgentFleet], unmatched: &[Agent]) -> Page {
+pub(crate) fn render(fleets: &Listing<AgentFleet>, unmatched: &Listing<Agent>) -> Page {
     let mut page = Page::default();
     let header = ["NAMESPACE", "FLEET", "STATE", "REVISION", "AGENTS", "CONNECTED", "HEALTHY", "UP-TO-DATE", "FAILED"];
-    let lines = table(header, fleets.iter().map(row));
-    page.styled(BOLD, if fleets.is_empty() { "No fleets found." } else { &lines[0] });
-    for (fleet, line) in fleets.iter().zip(&lines[1..]) {
+    let lines = table(header, fleets.objects.iter().map(row));
+    let is_empty = fleets.objects.is_empty() && fleets.skipped.is_empty();
+    page.styled(BOLD, if is_empty { "No fleets found." } else { &lines[0] });
+    for (fleet, line) in fleets.objects.iter().zip(&lines[1..]) {
         page.styled(FleetSummary::of(fleet).health.style(), line);
         details(fleet).iter().for_each(|detail| page.line(format!("  {detail}")));
     }
-    if let Some(example) = unmatched.first() {
-        let agents = count(unmatched.len(), "agent");
+    if let Some(example) = unmatched.objects.first() {
+        let agents = count(unmatched.objects.len(), "agent");
         page.styled(YELLOW, format!("{agents} without a fleet: kubectl opamp explain agent {}", as_arguments(example)));
+    }
+    for message in fleets.skipped.iter().chain(&unmatched.skipped) {
+        page.styled(RED, message);
     }
     page
 }

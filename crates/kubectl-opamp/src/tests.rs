@@ -10,7 +10,10 @@ use opamp_operator_core::revisions::revision::Revision;
 use serde_json::{Value, from_value, json};
 
 use super::*;
-use crate::status::{FleetHealth, FleetSummary};
+use crate::{
+    listing::Listing,
+    status::{FleetHealth, FleetSummary},
+};
 
 const UID: &str = "01900000-0000-7000-8000-000000000007";
 
@@ -35,6 +38,10 @@ fn agent() -> Agent {
     let attributes = json!({"nonIdentifying": {"host.name": "host-7", "os.type": "linux"}});
     let status = json!({"fleet": "edge", "attributes": attributes, "conditions": not_ready("ConfigFailed")});
     from_value(json!({"metadata": {"name": UID, "namespace": "shops"}, "spec": {}, "status": status})).unwrap()
+}
+
+fn whole<K>(objects: impl Into<Vec<K>>) -> Listing<K> {
+    Listing { objects: objects.into(), skipped: Vec::new() }
 }
 
 pub(crate) fn assert_contains(text: &impl ToString, parts: &[&str]) {
@@ -68,7 +75,7 @@ fn running_rollout_is_not_a_fault() {
 #[test]
 fn status_shows_the_problem_and_the_next_step() {
     let unmatched = format!("1 agent without a fleet: kubectl opamp explain agent {UID} -n shops");
-    let page = status::render(&[fleet("FileNameClash")], &[agent()]);
+    let page = status::render(&whole([fleet("FileNameClash")]), &whole([agent()]));
     assert_contains(&page, &["shops       edge    FileNameClash", "\n  why\n  Next: Rename", &unmatched]);
 }
 
@@ -78,7 +85,10 @@ fn status_shows_an_error_and_its_remedy_only_once() {
     let status = fleet.status.as_mut().unwrap();
     status.conditions[0].message = "failed (a: no port). Retry: kubectl annotate --overwrite opamp.dev/rollout".into();
     status.failures = from_value(json!([{"agent": "a", "reason": "ConfigFailed", "message": "no port"}])).unwrap();
-    assert_contains(&status::render(&[fleet], &[]), &["  failed (a)\n  Failed: a: no port\n", "rollout retry edge"]);
+    assert_contains(
+        &status::render(&whole([fleet]), &whole([])),
+        &["  failed (a)\n  Failed: a: no port\n", "rollout retry edge"],
+    );
 }
 
 #[test]
@@ -149,12 +159,10 @@ fn daemon_set_refers_to_no_object_of_the_quick_start() {
 }
 
 #[test]
-fn object_with_an_unreadable_date_is_named_or_read_without_its_managed_fields() {
-    const LATE: &str = "9999-12-31T23:59:59Z";
-    let mut object = serde_json::to_value(agent()).unwrap();
-    object["metadata"]["managedFields"] = json!([{"time": LATE}]);
-    assert_eq!(cluster::decode::<Agent>(object.clone()).unwrap().metadata, agent().metadata);
-
-    object["status"]["conditions"][0]["lastTransitionTime"] = LATE.into();
-    assert_contains(&cluster::decode::<Agent>(object).unwrap_err(), &[&format!("Skipping Agent {UID} -n shops")]);
+fn status_shows_an_undecodable_fleet_as_a_fault() {
+    let mut fleets = whole([fleet("Completed")]);
+    assert!(!status::has_fault(&fleets));
+    fleets.skipped.push("Skipping AgentFleet broken".into());
+    assert!(status::has_fault(&fleets));
+    assert_contains(&status::render(&fleets, &whole([])), &["Skipping AgentFleet broken\n"]);
 }

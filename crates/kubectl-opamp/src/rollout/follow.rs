@@ -2,7 +2,7 @@
 
 use std::{process::ExitCode, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use super::{patches::pending_command, view};
 use crate::{
     cluster::{Cluster, get, watch},
+    listing::Listing,
     status::{FleetHealth, FleetSummary},
     terminal::{Page, YELLOW, is_interactive, note},
 };
@@ -61,11 +62,21 @@ async fn follow(fleet: &AgentFleet, cluster: &Cluster<'_>) -> Result<ExitCode> {
             return Ok(code);
         }
         match timeout(REDRAW_INTERVAL, changes.next()).await.ok().flatten() {
-            Some(Ok(mut found)) => (fleet, last_error) = (found.pop().context("the fleet was deleted")?, None),
+            Some(Ok(found)) => {
+                fleet = only_fleet(found)?;
+                last_error = None;
+            }
             Some(Err(error)) => last_error = Some(error),
             None => {}
         }
     }
+}
+
+fn only_fleet(mut found: Listing<AgentFleet>) -> Result<AgentFleet> {
+    if let Some(message) = found.skipped.pop() {
+        bail!(message);
+    }
+    found.objects.pop().context("the fleet was deleted")
 }
 
 /// Right after `kubectl apply`, the fleet still shows the previous rollout. The operator updates the fleet before it
@@ -76,7 +87,7 @@ async fn wait_for_edits(fleet: &AgentFleet, cluster: &Cluster<'_>, screen: &mut 
             && config.status.as_ref().map(|status| status.observed_generation) != config.metadata.generation
     };
     let mut changes = watch(cluster.beside(fleet), "");
-    while let Some(edited) = changes.try_next().await?.into_iter().flatten().find(is_unobserved) {
+    while let Some(edited) = changes.try_next().await?.into_iter().flat_map(|found| found.objects).find(is_unobserved) {
         screen.redraw(Page::from_iter([format!(
             "Waiting for the operator to read RemoteConfig {}.",
             edited.name_any()

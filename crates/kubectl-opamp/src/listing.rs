@@ -1,0 +1,167 @@
+//! Decodes the objects of a list or a watch one by one. A tenant can store dates that we cannot read, and its object
+//! must not hide those of others.
+
+use std::borrow::Cow;
+
+use kube::{Resource, core::ObjectMeta};
+use serde::{Deserialize, Deserializer, de::DeserializeOwned};
+use serde_json::Value;
+
+/// The objects of a list, or the current objects of a watch.
+pub(crate) struct Listing<K> {
+    pub objects: Vec<K>,
+    /// A message for each object that cannot be decoded.
+    pub skipped: Vec<String>,
+}
+
+impl<K> FromIterator<Item<K>> for Listing<K> {
+    fn from_iter<I: IntoIterator<Item = Item<K>>>(items: I) -> Self {
+        let mut listing = Self { objects: Vec::new(), skipped: Vec::new() };
+        for item in items {
+            match item.decoded {
+                Ok(object) => listing.objects.push(object),
+                Err(message) => listing.skipped.push(message),
+            }
+        }
+        listing
+    }
+}
+
+/// An object of the kind `K`, or why it cannot be decoded. kube's `DeserializeGuard` would fail for a date in the
+/// metadata.
+#[derive(Clone, Debug)]
+pub(crate) struct Item<K> {
+    /// The fields that a watch needs.
+    identity: ObjectMeta,
+    decoded: Result<K, String>,
+}
+
+impl<'de, K: DeserializeOwned> Deserialize<'de> for Item<K> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut object = Value::deserialize(deserializer)?;
+        let text = |path| object.pointer(path).and_then(Value::as_str).map(str::to_owned);
+        let identity = ObjectMeta {
+            namespace: text("/metadata/namespace"),
+            name: text("/metadata/name"),
+            resource_version: text("/metadata/resourceVersion"),
+            ..ObjectMeta::default()
+        };
+        let decoded = decode(&mut object).map_err(|error| {
+            let text = |path| object.pointer(path).and_then(Value::as_str).unwrap_or_default();
+            let (kind, name, namespace) = (text("/kind"), text("/metadata/name"), text("/metadata/namespace"));
+            format!("Skipping {kind} {name} -n {namespace}; repair or delete it. It cannot be decoded: {error}")
+        });
+        Ok(Self { identity, decoded })
+    }
+}
+
+fn decode<K: DeserializeOwned>(object: &mut Value) -> serde_json::Result<K> {
+    if let Ok(decoded) = K::deserialize(&*object) {
+        return Ok(decoded);
+    }
+    // The operator never reads this field, so it still serves the object.
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.remove("managedFields");
+    }
+    K::deserialize(&*object)
+}
+
+impl<K: Resource> Resource for Item<K> {
+    type DynamicType = K::DynamicType;
+    type Scope = K::Scope;
+
+    fn kind(kind: &Self::DynamicType) -> Cow<'_, str> {
+        K::kind(kind)
+    }
+
+    fn group(kind: &Self::DynamicType) -> Cow<'_, str> {
+        K::group(kind)
+    }
+
+    fn version(kind: &Self::DynamicType) -> Cow<'_, str> {
+        K::version(kind)
+    }
+
+    fn plural(kind: &Self::DynamicType) -> Cow<'_, str> {
+        K::plural(kind)
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        &self.identity
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.identity
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fake_api_server::{ApiServer, Kind};
+    use futures::StreamExt as _;
+    use kube::{Api, ResourceExt as _};
+    use opamp_operator_api::agent_fleet::AgentFleet;
+    use serde_json::json;
+
+    use super::*;
+    use crate::{
+        cluster::{list_with_skipped, watch},
+        tests::{assert_contains, fleet},
+    };
+
+    const FLEETS: &str = "agentfleets";
+    const LATE: &str = "9999-12-31T23:59:59Z";
+
+    fn named(name: &str) -> Value {
+        let mut object = json!(fleet("Completed"));
+        object["metadata"]["name"] = name.into();
+        object
+    }
+
+    fn undecodable(name: &str) -> Value {
+        let mut object = named(name);
+        object["status"]["conditions"][0]["lastTransitionTime"] = LATE.into();
+        object
+    }
+
+    fn names(listing: &Listing<AgentFleet>) -> Vec<String> {
+        listing.objects.iter().map(AgentFleet::name_any).collect()
+    }
+
+    fn server() -> (ApiServer, Api<AgentFleet>) {
+        let server = ApiServer::with_kinds([Kind::custom("opamp.dev/v1alpha1", "AgentFleet", FLEETS)]);
+        let api = Api::all(server.client());
+        (server, api)
+    }
+
+    #[tokio::test]
+    async fn list_names_an_undecodable_object_and_has_the_others() {
+        let (server, api) = server();
+        let mut late_manager = named("managed");
+        late_manager["metadata"]["managedFields"] = json!([{"time": LATE}]);
+        for object in [undecodable("broken"), named("edge"), late_manager] {
+            server.put(FLEETS, object);
+        }
+
+        let found = list_with_skipped(&api, "").await.unwrap();
+        assert_eq!(names(&found), ["edge", "managed"]);
+        assert_contains(&found.skipped.concat(), &["Skipping AgentFleet broken -n shops"]);
+    }
+
+    #[tokio::test]
+    async fn watch_continues_after_an_undecodable_object() {
+        let (server, api) = server();
+        server.put(FLEETS, named("edge"));
+        server.put(FLEETS, named("other"));
+        let mut changes = watch(api, "");
+        assert_eq!(names(&changes.next().await.unwrap().unwrap()), ["edge", "other"]);
+
+        server.put(FLEETS, undecodable("edge"));
+        let found = changes.next().await.unwrap().unwrap();
+        assert_eq!(names(&found), ["other"]);
+        assert_contains(&found.skipped.concat(), &["Skipping AgentFleet edge -n shops"]);
+
+        server.delete(FLEETS, "shops", "edge");
+        assert!(changes.next().await.unwrap().unwrap().skipped.is_empty());
+    }
+}
