@@ -8,7 +8,10 @@ use std::str::FromStr;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 /// The names of all our crates start with this.
-const OWN_CRATES: &str = "opamp";
+const OWN_PREFIX: &str = "opamp";
+
+/// Our crates in the operator.
+const OWN_CRATES: [&str; 5] = ["opamp", "opamp_server", "opamp_operator", "opamp_operator_api", "opamp_operator_core"];
 
 /// The value of `--log-level`, such as `info,opamp_server=debug`. It enables no message of a library.
 #[derive(Clone, Debug)]
@@ -17,7 +20,7 @@ pub struct LogFilter(Targets);
 /// Why a text is not a [`LogFilter`].
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
 pub enum LogFilterError {
-    /// The text names a library, or misspells a module.
+    /// The text names a library, or misspells one of our crates.
     #[error(
         "{0:?} is no module of the operator, and libraries do not log because they could reveal secrets; use a module \
          such as opamp_server or opamp_operator::bridge"
@@ -32,10 +35,11 @@ impl FromStr for LogFilter {
     type Err = LogFilterError;
 
     fn from_str(text: &str) -> Result<Self, LogFilterError> {
-        let mut targets = Targets::new();
+        // A filter that names only one module must not turn off the audit log.
+        let mut targets = Targets::new().with_target(OWN_PREFIX, LevelFilter::INFO);
         // A template may leave a comma at the end.
         for directive in text.trim_end_matches(',').split(',').map(str::trim) {
-            let (module, level) = directive.split_once('=').unwrap_or((OWN_CRATES, directive));
+            let (module, level) = directive.split_once('=').unwrap_or((OWN_PREFIX, directive));
             if !is_own_module(module) {
                 return Err(LogFilterError::Module(module.to_owned()));
             }
@@ -53,7 +57,8 @@ impl From<LogFilter> for Targets {
 
 fn is_own_module(name: &str) -> bool {
     let is_path = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b':');
-    is_path && name.starts_with(OWN_CRATES)
+    let crate_name = name.split_once("::").map_or(name, |(first, _)| first);
+    is_path && OWN_CRATES.contains(&crate_name)
 }
 
 fn parse_level(text: &str) -> Result<LevelFilter, LogFilterError> {
@@ -77,6 +82,8 @@ mod tests {
             ("trace", "opamp_server::websocket", Level::TRACE, true),
             ("trace", "tungstenite::protocol", Level::ERROR, false),
             ("trace", "kube_client::client", Level::ERROR, false),
+            ("opamp_server=debug", "opamp_operator::audit", Level::INFO, true),
+            ("warn", "opamp_operator::audit", Level::INFO, false),
             ("info,", "opamp_operator::audit", Level::INFO, true),
             ("info,opamp_server=debug", "opamp_server::accept", Level::DEBUG, true),
             ("info,opamp_server=debug", "opamp_operator::audit", Level::INFO, true),
@@ -92,6 +99,7 @@ mod tests {
         for (filter, expected) in [
             ("info,tungstenite=trace", LogFilterError::Module("tungstenite".into())),
             ("opamp-server=debug", LogFilterError::Module("opamp-server".into())),
+            ("opamp_sever=debug", LogFilterError::Module("opamp_sever".into())),
             ("=trace", LogFilterError::Module(String::new())),
             ("verbose", LogFilterError::Level("verbose".into())),
             ("info,,opamp_server=debug", LogFilterError::Level(String::new())),
