@@ -36,5 +36,5 @@ jobs:
     steps:
     - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
       with: {persist-credentials: false}
-    - run: cargo install --locked cargo-deny
+    - run: cargo install --locked cargo-deny --version 0.19.0
     - run: make deny

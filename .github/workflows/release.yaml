@@ -32,7 +32,7 @@ jobs:
       run: |
         sudo apt-get update
         sudo apt-get install -y buildah
-        cargo install --locked cargo-auditable
+        cargo install --locked cargo-auditable --version 0.7.7
     - name: Build binary and image twice, and compare them
       run: make reproducible CARGO='cargo auditable'
     - name: Collect the files
