@@ -30,7 +30,11 @@ fail() {
   exit 1
 }
 show() { # command…: prints it, and at most eight lines of what it prints
-  printf '   %s$ %s%s\n' "$dim" "${*/#$KUBECTL/kubectl}" "$plain"
+  local word words=()
+  for word in "${@/#$KUBECTL/kubectl}"; do
+    if [[ $word =~ ^[[:alnum:]_./:=,@-]+$ ]]; then words+=("$word"); else words+=("${word@Q}"); fi
+  done
+  printf '   %s$ %s%s\n' "$dim" "${words[*]}" "$plain"
   "$@" > "$work/shown" 2>&1 || true
   sed -n '1,8s/^/     /p' "$work/shown"
   local more=$(($(wc -l < "$work/shown") - 8))
@@ -267,7 +271,7 @@ break_it() {
   expect "the RemoteConfig says what is wrong, and where" 15 \
     field_is remoteconfig/base '{.status.conditions[?(@.type=="Stalled")].reason}' InvalidYaml
   show "$KUBECTL" get remoteconfig base -n telemetry -o 'jsonpath={.status.conditions[?(@.type=="Stalled")].message}{"\n"}'
-  expect "and the fleet that it waits for that" 15 field_is fleet/edge '{.status.conditions[?(@.type=="Ready")].status}' False
+  expect "the fleet waits for a valid RemoteConfig" 15 field_is fleet/edge '{.status.conditions[?(@.type=="Ready")].status}' False
   show "$KUBECTL" get fleets -n telemetry
   field_is fleet/edge '{.status.currentRevision}' "$revision" > /dev/null || fail "the last good revision should have stayed"
   good "the last good revision $revision stays"
