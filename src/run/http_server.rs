@@ -12,7 +12,7 @@ use axum::{Router, extract::ConnectInfo};
 use http::Request;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use opamp_server::ListenerTls;
+use opamp_server::{ListenerTls, ShortReads};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpListener,
@@ -104,7 +104,7 @@ async fn serve_connection(
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES);
-    Ok(http.serve_connection(TokioIo::new(stream), service).await?)
+    Ok(http.serve_connection(TokioIo::new(ShortReads::new(stream)), service).await?)
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ mod tls;
 mod websocket;
 pub mod work;
 
+pub use self::http::ShortReads;
 pub use agents::{Agents, ConnectionAction, ConnectionRefusal, Exchange};
 pub use clock::now;
 pub use connection::{AuthenticatedClient, CloseReason, Connection, ConnectionTransport};

@@ -26,6 +26,7 @@ use tokio::{
 use tokio_util::io::InspectReader;
 use tower::ServiceExt as _;
 
+use super::ShortReads;
 use crate::{
     clock::now,
     connection::ConnectionTransport,
@@ -218,6 +219,7 @@ async fn run_hyper<S: Stream>(stream: &mut S, first_byte: u8, connection: &Arc<H
     // its WebSocket, and must leave the queue of handshakes. hyper has one setting for the connection, so the first
     // request decides.
     let allows_half_close = first_byte != b'G';
+    let stream = ShortReads::new(InspectReader::new(stream, |_| connection.bytes_arrived()));
     let mut hyper = http1::Builder::new()
         .header_read_timeout(None)
         .max_buf_size(HEAD_BYTES)
@@ -225,7 +227,7 @@ async fn run_hyper<S: Stream>(stream: &mut S, first_byte: u8, connection: &Arc<H
         .half_close(allows_half_close)
         // Otherwise hyper may copy a whole response, which thousands of agents share.
         .writev(true)
-        .serve_connection(TokioIo::new(InspectReader::new(stream, |_| connection.bytes_arrived())), service);
+        .serve_connection(TokioIo::new(stream), service);
 
     let mut drain = pin!(connection.shared.drain.started().fuse());
     let mut timer = pin!(sleep_until(now().instant.into()));

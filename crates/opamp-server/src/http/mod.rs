@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`connection`] | runs hyper on one connection: timeouts, drain, and who pays for it |
+//! | [`short_reads`] | gives other tasks a turn while hyper reads |
 //! | [`router`](mod@router) | the routes, and what all requests have in common |
 //! | [`message`] | `POST`: one OpAMP message and its reply |
 //! | [`upgrade`] | `GET`: authenticates a WebSocket handshake, waits for its turn and answers it |
@@ -14,7 +15,9 @@ mod connection;
 mod message;
 mod rejection;
 mod router;
+mod short_reads;
 mod upgrade;
 
 pub(super) use connection::{HttpConnection, serve};
 pub(super) use router::router;
+pub use short_reads::ShortReads;

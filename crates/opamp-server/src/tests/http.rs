@@ -1,9 +1,14 @@
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use futures::poll;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, duplex},
+    task::yield_now,
+    time::{Instant, sleep},
+};
 
-use super::{AgentsCall, Harness, Limits, UID, buffer, endpoint, passed};
+use super::{AgentsCall, Harness, Limits, UID, buffer, endpoint, passed, peer};
 use crate::{
     ConnectionTransport, Endpoint,
     http::compression::{deflate, inflate},
@@ -306,4 +311,23 @@ async fn configured_path_replaces_the_default_path() {
             assert_eq!(response.status, expected, "{asked} at {path}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_tasks_get_turns_during_a_long_line_of_a_chunk_size() {
+    let shared = Harness::new(Limits::default()).shared;
+    let (mut client, socket) = duplex(1 << 20);
+    let head = "POST /v1/opamp HTTP/1.1\r\nContent-Type: application/x-protobuf\r\nTransfer-Encoding: chunked\r\n\r\n";
+    let request = format!("{head}1{}\r\nx\r\n0\r\n\r\n", " ".repeat(800 << 10));
+    client.write_all(request.as_bytes()).await.unwrap();
+    let mut server = pin!(crate::accept::serve(socket, peer().address, shared.limiter.slot(), shared));
+
+    let mut turns = 0;
+    while poll!(pin!(client.read_u8())).is_pending() {
+        assert!(poll!(&mut server).is_pending());
+        turns += 1;
+        yield_now().await;
+    }
+    // 200 turns have 4 KiB each, but hyper may ask again within a turn.
+    assert!(turns >= 50, "{turns} turns");
 }

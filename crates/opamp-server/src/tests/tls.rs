@@ -396,3 +396,17 @@ async fn websocket_continues_after_a_key_update() {
     echo(&mut socket).await;
     assert_eq!(passed(start).as_secs(), 0, "no timer had to wake the server");
 }
+
+#[tokio::test(start_paused = true)]
+async fn client_hello_in_tiny_records_closes_the_connection() {
+    let secured = TlsHarness::new();
+    let start = Instant::now();
+    let mut stream = secured.harness.connect(peer().address).await;
+    // A handshake message of 2,000 bytes, of which 100 arrive in records of one byte.
+    let first = [22, 3, 1, 0, 4, 1, 0, 0x07, 0xd0];
+    stream.write_all(&[&first[..], &[22, 3, 1, 0, 1, 0].repeat(100)].concat()).await.unwrap();
+    assert_eq!(stream.read(&mut [0; 10]).await.unwrap(), 0);
+    drop(stream);
+    secured.harness.all_closed().await;
+    assert_eq!((secured.count(TlsOutcome::Malformed), passed(start)), (1, Duration::ZERO));
+}

@@ -197,3 +197,12 @@ fn other_tasks_get_a_turn_after_each_key_update() {
     }
     assert_eq!(read(&mut server), (b"x".to_vec(), None));
 }
+
+#[test]
+fn records_with_plaintext_do_not_count_towards_the_limit_of_records() {
+    let (mut client, mut server) = connect(&TLS13);
+    for _ in 0..200 {
+        client.send(b"x");
+        assert_eq!(read(&mut server), (b"x".to_vec(), None));
+    }
+}

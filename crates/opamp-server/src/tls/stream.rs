@@ -26,6 +26,10 @@ const RECORD_BYTES: usize = 18 << 10;
 /// 64 KiB for each of 15,000 peers. A `ClientHello`, or a client's certificate with its chain, has a few thousand bytes.
 const INCOMPLETE_DATA_BYTES: usize = 20 << 10;
 
+/// The records that may carry these bytes. For each of them, rustls may go through all earlier ones again. A
+/// client's handshake has about six.
+const INCOMPLETE_DATA_RECORDS: usize = 64;
+
 /// A record up to this size is part of what each connection pays. So a client without memory can still send heartbeats.
 const FREE_RECORD_BYTES: usize = 2 << 10;
 
@@ -54,6 +58,8 @@ pub struct Ciphertext<S> {
     /// The missing bytes of the current record.
     missing_payload: usize,
     held: Held,
+    /// The records that have begun since the last result.
+    records: usize,
     /// Other tasks have had a turn since the last byte.
     has_yielded: bool,
 }
@@ -152,12 +158,20 @@ impl Held {
 
 impl<S: Stream> Ciphertext<S> {
     pub fn new(stream: S) -> Self {
-        Self { stream, header: SmallVec::new(), missing_payload: 0, held: Held::Incomplete(0), has_yielded: false }
+        Self {
+            stream,
+            header: SmallVec::new(),
+            missing_payload: 0,
+            held: Held::Incomplete(0),
+            records: 0,
+            has_yielded: false,
+        }
     }
 
     /// Records that rustls has completed the handshake, or has returned plaintext.
     fn record_result(&mut self) {
         self.held = Held::Decrypted(self.held.bytes());
+        self.records = 0;
     }
 
     fn read_header_or_payload(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
@@ -192,6 +206,7 @@ impl<S: Stream> Ciphertext<S> {
         if let [_, _, _, high, low] = self.header[..] {
             self.missing_payload = u16::from_be_bytes([high, low]).into();
             self.header.clear();
+            self.records += 1;
         }
     }
 }
@@ -216,7 +231,7 @@ impl<S: Stream> AsyncRead for Ciphertext<S> {
         if let Held::Decrypted(_) = self.held {
             self.held = Held::Incomplete(0);
         }
-        if self.held.bytes() > INCOMPLETE_DATA_BYTES {
+        if self.held.bytes() > INCOMPLETE_DATA_BYTES || self.records > INCOMPLETE_DATA_RECORDS {
             return Poll::Ready(Err(Error::new(ErrorKind::InvalidData, "too much incomplete TLS data")));
         }
         // A record without plaintext, like a `KeyUpdate`, can be expensive, and no rate of messages counts it.
