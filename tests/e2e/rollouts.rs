@@ -46,7 +46,7 @@ async fn offers(swarms: &[Swarm]) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_change_reaches_one_of_five_collectors_and_is_rolled_back() {
-    let scenario = Scenario::begin("five").await;
+    let scenario = Scenario::begin_with("five", Load::Long).await;
     let operator = scenario.operator().await;
     let steps = json!({"steps": [{"agents": 1, "soak": "10s"}, {"agents": "100%"}]});
     let edge = fleet("edge").selecting("service.name", "otelcol-contrib").offering(&["pipeline", "base"]);

@@ -8,10 +8,10 @@ static FREE_PLACES: Semaphore = Semaphore::const_new(PLACES as usize);
 
 /// A test passes the queue of its own load, and then those of all earlier loads. So only one test of a later load
 /// waits among those of an earlier one.
-static QUEUES: [Mutex<()>; 4] = [const { Mutex::const_new(()) }; 4];
+static QUEUES: [Mutex<()>; 5] = [const { Mutex::const_new(()) }; 5];
 
 /// What a test needs of the machine. Tests begin in this order. Those that need several places come first, so that
-/// places are rarely idle. `Waiting` comes before `Light`, so that the long waits overlap the rest.
+/// places are rarely idle. `Light` comes last, so that no long test ends alone.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Load {
     /// It has tight limits on time, so no other test holds a place.
@@ -20,6 +20,8 @@ pub enum Load {
     Heavy,
     /// It waits for a minute or more, and does little. It holds a place only while it begins.
     Waiting,
+    /// It has few agents, and takes a minute.
+    Long,
     /// It has few agents, and takes seconds.
     Light,
 }
@@ -40,7 +42,7 @@ impl Places {
         let count = match load {
             Load::Measuring => PLACES,
             Load::Heavy => PLACES / 2,
-            Load::Waiting | Load::Light => 1,
+            Load::Waiting | Load::Long | Load::Light => 1,
         };
         Self { _permit: Some(FREE_PLACES.acquire_many(count).await.expect("nothing closes the semaphore")) }
     }
