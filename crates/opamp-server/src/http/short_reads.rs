@@ -11,7 +11,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// The bytes that a connection may read before other tasks get a turn. hyper needs about 40 µs for the worst of them.
 const TURN_BYTES: usize = 4 << 10;
 
-/// A stream for hyper that lets other tasks run after every 4 KiB that it has read.
+/// What a read counts as at least. After each one, hyper may search the whole incomplete head again.
+const MIN_READ_BYTES: usize = 512;
+
+/// A stream for hyper that lets other tasks run after every 4 KiB that it has read, or after eight reads.
 ///
 /// hyper skips padding in the size of a chunk without a limit, and no handler sees it. tokio interrupts a task only
 /// after 128 reads, which can be megabytes.
@@ -38,7 +41,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ShortReads<S> {
         ready!(Pin::new(&mut self.stream).poll_read(context, &mut part))?;
         let length = part.filled().len();
         buffer.advance(length);
-        self.read_in_turn += length;
+        self.read_in_turn += length.max(MIN_READ_BYTES);
         Poll::Ready(Ok(()))
     }
 }
@@ -66,5 +69,21 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ShortReads<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, repeat};
+
+    use super::*;
+
+    #[test]
+    fn other_tasks_get_a_turn_after_eight_reads_of_one_byte() {
+        let mut stream = ShortReads::new(repeat(b'\n'));
+        let reads = (0..100).take_while(|_| stream.read_u8().now_or_never().is_some()).count();
+        assert_eq!(reads, 8);
+        assert!(stream.read_u8().now_or_never().is_some());
     }
 }
