@@ -10,8 +10,8 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 /// The names of all our crates start with this.
 const OWN_PREFIX: &str = "opamp";
 
-/// Our crates in the operator.
-const OWN_CRATES: [&str; 5] = ["opamp", "opamp_server", "opamp_operator", "opamp_operator_api", "opamp_operator_core"];
+/// Our crates that log. The others are pure.
+const OWN_CRATES: [&str; 2] = ["opamp_server", "opamp_operator"];
 
 /// The value of `--log-level`, such as `info,opamp_server=debug`. It enables no message of a library.
 #[derive(Clone, Debug)]
@@ -39,10 +39,11 @@ impl FromStr for LogFilter {
         let mut targets = Targets::new().with_target(OWN_PREFIX, LevelFilter::INFO);
         // A template may leave a comma at the end.
         for directive in text.trim_end_matches(',').split(',').map(str::trim) {
-            let (module, level) = directive.split_once('=').unwrap_or((OWN_PREFIX, directive));
-            if !is_own_module(module) {
-                return Err(LogFilterError::Module(module.to_owned()));
-            }
+            let (module, level) = match directive.split_once('=') {
+                None => (OWN_PREFIX, directive),
+                Some((module, level)) if is_own_module(module) => (module, level),
+                Some((module, _)) => return Err(LogFilterError::Module(module.to_owned())),
+            };
             targets = targets.with_target(module, parse_level(level)?);
         }
         Ok(Self(targets))
@@ -100,6 +101,7 @@ mod tests {
             ("info,tungstenite=trace", LogFilterError::Module("tungstenite".into())),
             ("opamp-server=debug", LogFilterError::Module("opamp-server".into())),
             ("opamp_sever=debug", LogFilterError::Module("opamp_sever".into())),
+            ("opamp=warn", LogFilterError::Module("opamp".into())),
             ("=trace", LogFilterError::Module(String::new())),
             ("verbose", LogFilterError::Level("verbose".into())),
             ("info,,opamp_server=debug", LogFilterError::Level(String::new())),
