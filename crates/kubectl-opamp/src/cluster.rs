@@ -188,13 +188,23 @@ pub(crate) fn attributes(agent: &Agent) -> Attributes {
 
 pub(crate) async fn get<K: NamespacedKind>(api: &Api<K>, name: &str) -> Result<K> {
     let namespace = api.namespace().unwrap_or_default();
-    api.get_opt(name).await?.with_context(|| format!("{} {name} not found in namespace {namespace}", K::kind(&())))
+    let found = of_items(api).get_opt(name).await?;
+    let item = found.with_context(|| format!("{} {name} not found in namespace {namespace}", K::kind(&())))?;
+    Ok(item.decoded?)
+}
+
+fn of_items<K: NamespacedKind>(api: &Api<K>) -> Api<Item<K>> {
+    let client = api.clone().into_client();
+    match api.namespace() {
+        Some(namespace) => Api::namespaced(client, namespace),
+        None => Api::all(client),
+    }
 }
 
 /// Lists the objects that match a field selector. Skips those that it cannot decode, and tells the user.
 pub(crate) async fn list<K: Clone + DeserializeOwned + Resource>(api: &Api<K>, fields: &str) -> Result<Vec<K>> {
     let Listing { objects, skipped } = list_with_skipped(api, fields).await?;
-    skipped.iter().for_each(|message| note(message));
+    skipped.iter().for_each(|object| note(&object.to_string()));
     Ok(objects)
 }
 
@@ -223,14 +233,10 @@ pub(crate) async fn list_with_skipped<K: Clone + DeserializeOwned + Resource>(
 }
 
 /// Yields all objects that match a field selector, after each change. Continues after errors.
-pub(crate) fn watch<K: NamespacedKind>(api: Api<K>, fields: &str) -> BoxStream<'static, watcher::Result<Listing<K>>> {
-    let api: Api<Item<K>> = match api.namespace().map(str::to_owned) {
-        Some(namespace) => Api::namespaced(api.into_client(), &namespace),
-        None => Api::all(api.into_client()),
-    };
+pub(crate) fn watch<K: NamespacedKind>(api: &Api<K>, fields: &str) -> BoxStream<'static, watcher::Result<Listing<K>>> {
     let (store, writer) = reflector::store();
     #[expect(clippy::disallowed_methods, reason = "an `Item` is always decoded")]
-    let events = watcher(api, watcher::Config::default().fields(fields)).default_backoff().reflect(writer);
+    let events = watcher(of_items(api), watcher::Config::default().fields(fields)).default_backoff().reflect(writer);
     let changes =
         events.filter(|event| ready(!matches!(event, Ok(watcher::Event::Init | watcher::Event::InitApply(_)))));
     let sorted = move || {
@@ -252,9 +258,9 @@ pub(crate) async fn patch<K: NamespacedKind>(
         let object = get(api, name).await?;
         let mut change = decide(&object)?;
         change["metadata"]["resourceVersion"] = json!(object.resource_version());
-        match api.patch(name, &parameters, &Patch::Merge(change)).await {
+        match of_items(api).patch(name, &parameters, &Patch::Merge(change)).await {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
-            result => return Ok(result?),
+            result => return Ok(result?.decoded?),
         }
     }
     bail!("{} {name} changes too often; try again", K::kind(&()))

@@ -46,7 +46,7 @@ pub(crate) async fn run(names: &FleetNames, until: Option<Timestamp>, cluster: &
     // Another team may have a fleet with the same name.
     let api = if names.fleets.is_empty() { cluster.requested() } else { cluster.writable()? };
     let Listing::<AgentFleet> { objects: mut fleets, skipped } = list_with_skipped(&api, "").await?;
-    skipped.iter().for_each(|message| note(message));
+    skipped.iter().for_each(|object| note(&object.to_string()));
     fleets.retain(|fleet| names.fleets.is_empty() || names.fleets.contains(&fleet.name_any()));
     for name in &names.fleets {
         ensure!(fleets.iter().any(|fleet| fleet.name_any() == *name), "fleet {name} not found; check -n");

@@ -1,7 +1,7 @@
 //! Decodes the objects of a list or a watch one by one. A tenant can store dates that we cannot read, and its object
 //! must not hide those of others.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, error::Error, fmt};
 
 use kube::{Resource, core::ObjectMeta};
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
@@ -10,9 +10,26 @@ use serde_json::Value;
 /// The objects of a list, or the current objects of a watch.
 pub(crate) struct Listing<K> {
     pub objects: Vec<K>,
-    /// A message for each object that cannot be decoded.
-    pub skipped: Vec<String>,
+    pub skipped: Vec<Undecodable>,
 }
+
+/// An object that cannot be decoded.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Undecodable {
+    pub kind: String,
+    pub namespace: String,
+    pub name: String,
+    pub cause: String,
+}
+
+impl fmt::Display for Undecodable {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, namespace, name, cause } = self;
+        write!(formatter, "{kind} {name} -n {namespace} cannot be decoded; repair or delete it: {cause}")
+    }
+}
+
+impl Error for Undecodable {}
 
 impl<K> FromIterator<Item<K>> for Listing<K> {
     fn from_iter<I: IntoIterator<Item = Item<K>>>(items: I) -> Self {
@@ -20,7 +37,7 @@ impl<K> FromIterator<Item<K>> for Listing<K> {
         for item in items {
             match item.decoded {
                 Ok(object) => listing.objects.push(object),
-                Err(message) => listing.skipped.push(message),
+                Err(object) => listing.skipped.push(object),
             }
         }
         listing
@@ -33,7 +50,7 @@ impl<K> FromIterator<Item<K>> for Listing<K> {
 pub(crate) struct Item<K> {
     /// The fields that a watch needs.
     identity: ObjectMeta,
-    decoded: Result<K, String>,
+    pub decoded: Result<K, Undecodable>,
 }
 
 impl<'de, K: DeserializeOwned> Deserialize<'de> for Item<K> {
@@ -46,10 +63,12 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Item<K> {
             resource_version: text("/metadata/resourceVersion"),
             ..ObjectMeta::default()
         };
-        let decoded = decode(&mut object).map_err(|error| {
-            let text = |path| object.pointer(path).and_then(Value::as_str).unwrap_or_default();
-            let (kind, name, namespace) = (text("/kind"), text("/metadata/name"), text("/metadata/namespace"));
-            format!("Skipping {kind} {name} -n {namespace}; repair or delete it. It cannot be decoded: {error}")
+        let kind = text("/kind").unwrap_or_default();
+        let decoded = decode(&mut object).map_err(|error| Undecodable {
+            kind,
+            namespace: identity.namespace.clone().unwrap_or_default(),
+            name: identity.name.clone().unwrap_or_default(),
+            cause: error.to_string(),
         });
         Ok(Self { identity, decoded })
     }
@@ -105,7 +124,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::{list_with_skipped, watch},
+        cluster::{list_with_skipped, patch, watch},
         tests::{assert_contains, fleet},
     };
 
@@ -145,7 +164,19 @@ mod tests {
 
         let found = list_with_skipped(&api, "").await.unwrap();
         assert_eq!(names(&found), ["edge", "managed"]);
-        assert_contains(&found.skipped.concat(), &["Skipping AgentFleet broken -n shops"]);
+        assert_contains(&found.skipped[0], &["AgentFleet broken -n shops cannot be decoded"]);
+    }
+
+    #[tokio::test]
+    async fn object_with_a_late_date_in_its_managed_fields_can_be_changed() {
+        let (server, _) = server();
+        let mut object = named("edge");
+        object["metadata"]["managedFields"] = json!([{"time": LATE}]);
+        server.put(FLEETS, object);
+
+        let api = Api::<AgentFleet>::namespaced(server.client(), "shops");
+        let changed = patch(&api, "edge", |_| Ok(json!({"metadata": {"labels": {"a": "b"}}}))).await.unwrap();
+        assert_eq!(changed.labels()["a"], "b");
     }
 
     #[tokio::test]
@@ -153,13 +184,13 @@ mod tests {
         let (server, api) = server();
         server.put(FLEETS, named("edge"));
         server.put(FLEETS, named("other"));
-        let mut changes = watch(api, "");
+        let mut changes = watch(&api, "");
         assert_eq!(names(&changes.next().await.unwrap().unwrap()), ["edge", "other"]);
 
         server.put(FLEETS, undecodable("edge"));
         let found = changes.next().await.unwrap().unwrap();
         assert_eq!(names(&found), ["other"]);
-        assert_contains(&found.skipped.concat(), &["Skipping AgentFleet edge -n shops"]);
+        assert_contains(&found.skipped[0], &["AgentFleet edge -n shops cannot be decoded"]);
 
         server.delete(FLEETS, "shops", "edge");
         assert!(changes.next().await.unwrap().unwrap().skipped.is_empty());

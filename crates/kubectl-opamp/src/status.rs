@@ -41,7 +41,7 @@ pub(crate) async fn run(arguments: &StatusArguments, cluster: &Cluster<'_>) -> R
     if !arguments.watch {
         return Ok(u8::from(has_fault(&fleets)).into());
     }
-    let (mut fleet_changes, mut agent_changes) = (watch(fleet_api, ""), watch(agent_api, WITHOUT_FLEET));
+    let (mut fleet_changes, mut agent_changes) = (watch(&fleet_api, ""), watch(&agent_api, WITHOUT_FLEET));
     loop {
         let result = tokio::select! {
             Some(changed) = fleet_changes.next() => changed.map(|changed| fleets = changed),
@@ -141,8 +141,8 @@ pub(crate) fn render(fleets: &Listing<AgentFleet>, unmatched: &Listing<Agent>) -
         let agents = count(unmatched.objects.len(), "agent");
         page.styled(YELLOW, format!("{agents} without a fleet: kubectl opamp explain agent {}", as_arguments(example)));
     }
-    for message in fleets.skipped.iter().chain(&unmatched.skipped) {
-        page.styled(RED, message);
+    for object in fleets.skipped.iter().chain(&unmatched.skipped) {
+        page.styled(RED, object.to_string());
     }
     page
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, from_value, json};
 
 use super::*;
 use crate::{
-    listing::Listing,
+    listing::{Listing, Undecodable},
     status::{FleetHealth, FleetSummary},
 };
 
@@ -162,7 +162,7 @@ fn daemon_set_refers_to_no_object_of_the_quick_start() {
 fn status_shows_an_undecodable_fleet_as_a_fault() {
     let mut fleets = whole([fleet("Completed")]);
     assert!(!status::has_fault(&fleets));
-    fleets.skipped.push("Skipping AgentFleet broken".into());
+    fleets.skipped.push(Undecodable { name: "broken".into(), ..Undecodable::default() });
     assert!(status::has_fault(&fleets));
-    assert_contains(&status::render(&fleets, &whole([])), &["Skipping AgentFleet broken\n"]);
+    assert_contains(&status::render(&fleets, &whole([])), &["broken", "cannot be decoded"]);
 }

@@ -50,7 +50,7 @@ async fn follow(fleet: &AgentFleet, cluster: &Cluster<'_>) -> Result<ExitCode> {
     let (api, name, mut screen) = (cluster.beside(fleet), fleet.name_any(), Page::default());
     wait_for_edits(fleet, cluster, &mut screen).await?;
     let (mut fleet, mut last_error) = (get(&api, &name).await?, None);
-    let mut changes = watch(api, &format!("metadata.name={name}"));
+    let mut changes = watch(&api, &format!("metadata.name={name}"));
     loop {
         // In a log, the clock would repeat the view every second.
         let mut page = view::progress(&fleet, is_interactive().then(Timestamp::now));
@@ -73,8 +73,8 @@ async fn follow(fleet: &AgentFleet, cluster: &Cluster<'_>) -> Result<ExitCode> {
 }
 
 fn only_fleet(mut found: Listing<AgentFleet>) -> Result<AgentFleet> {
-    if let Some(message) = found.skipped.pop() {
-        bail!(message);
+    if let Some(fleet) = found.skipped.pop() {
+        bail!(fleet);
     }
     found.objects.pop().context("the fleet was deleted")
 }
@@ -82,16 +82,19 @@ fn only_fleet(mut found: Listing<AgentFleet>) -> Result<AgentFleet> {
 /// Right after `kubectl apply`, the fleet still shows the previous rollout. The operator updates the fleet before it
 /// marks a RemoteConfig as observed.
 async fn wait_for_edits(fleet: &AgentFleet, cluster: &Cluster<'_>, screen: &mut Page) -> Result<()> {
+    let is_used = |name: &str| fleet.spec.remote_configs.iter().any(|entry| entry.name == name);
     let is_unobserved = |config: &RemoteConfig| {
-        fleet.spec.remote_configs.iter().any(|entry| entry.name == config.name_any())
+        is_used(&config.name_any())
             && config.status.as_ref().map(|status| status.observed_generation) != config.metadata.generation
     };
-    let mut changes = watch(cluster.beside(fleet), "");
-    while let Some(edited) = changes.try_next().await?.into_iter().flat_map(|found| found.objects).find(is_unobserved) {
-        screen.redraw(Page::from_iter([format!(
-            "Waiting for the operator to read RemoteConfig {}.",
-            edited.name_any()
-        )]))?;
+    let mut changes = watch(&cluster.beside(fleet), "");
+    while let Some(configs) = changes.try_next().await? {
+        if let Some(config) = configs.skipped.into_iter().find(|config| is_used(&config.name)) {
+            bail!(config);
+        }
+        let Some(edited) = configs.objects.into_iter().find(is_unobserved) else { break };
+        let line = format!("Waiting for the operator to read RemoteConfig {}.", edited.name_any());
+        screen.redraw(Page::from_iter([line]))?;
     }
     Ok(())
 }
