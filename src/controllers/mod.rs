@@ -31,6 +31,7 @@ mod tests;
 use std::{collections::BTreeSet, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures::FutureExt as _;
+use jiff::Timestamp;
 use tokio::{sync::watch, time::sleep};
 
 pub use self::{context::Context, metrics::ControllerMetrics};
@@ -66,7 +67,7 @@ async fn lead(context: &Arc<Context>) {
     tokio::join!(
         reconcile_resources(Arc::clone(context)).boxed(),
         certificate_authority::run(&context.certificates),
-        agent_certificate::run(&context.certificates)
+        agent_certificate::run(&context.certificates, Timestamp::now())
     );
 }
 

@@ -56,25 +56,37 @@ pub(super) struct CertificatePlan {
     pub look_again: Option<Timestamp>,
 }
 
+/// The times that only the leader knows. No object contains them, so a new leader starts counting from zero.
+pub(super) struct LeaderTimes {
+    /// Since when this replica has been the leader.
+    since: Timestamp,
+    /// Since when each Agent object has been missing.
+    orphans: BTreeMap<NamespacedAgent, Timestamp>,
+}
+
+impl LeaderTimes {
+    pub(super) fn new(since: Timestamp) -> Self {
+        Self { since, orphans: BTreeMap::new() }
+    }
+}
+
 /// Plans the next steps for the Secrets that are not revoked.
-///
-/// `orphans` records since when each Agent object has been missing. No object contains this time, so a new leader
-/// starts counting from zero.
 pub(super) fn plan(
     observed: &ObservedCertificates,
-    orphans: &mut BTreeMap<NamespacedAgent, Timestamp>,
+    leader: &mut LeaderTimes,
     fleets: &FleetSnapshot,
     ca: &SigningCa,
     now: Timestamp,
 ) -> CertificatePlan {
-    let mut planner = CertificatePlanner { fleets, ca, now, plan: CertificatePlan::default() };
-    let missing_since = orphans.remove(&observed.agent).unwrap_or(now);
+    let mut planner =
+        CertificatePlanner { fleets, ca, leader_since: leader.since, now, plan: CertificatePlan::default() };
+    let missing_since = leader.orphans.remove(&observed.agent).unwrap_or(now);
     if let Some(agent) = &observed.object
         && !observed.is_revoked
     {
         planner.plan_agent(agent, &observed.secrets);
     } else if !observed.secrets.is_empty() {
-        orphans.insert(observed.agent.clone(), missing_since);
+        leader.orphans.insert(observed.agent.clone(), missing_since);
         if planner.is_due(saturating_add(missing_since, ORPHAN_GRACE_PERIOD)) {
             planner.plan.steps = observed.secrets.iter().cloned().map(CertificateStep::DeleteSecret).collect();
         }
@@ -85,6 +97,7 @@ pub(super) fn plan(
 struct CertificatePlanner<'a> {
     fleets: &'a FleetSnapshot,
     ca: &'a SigningCa,
+    leader_since: Timestamp,
     now: Timestamp,
     plan: CertificatePlan,
 }
@@ -115,7 +128,7 @@ impl CertificatePlanner<'_> {
         let Some(settings) = certificate_settings(fleet) else { return };
         let needs_key = match best {
             Some(best) => self.is_renewal_due(best, settings),
-            None => csr_deadline(agent, secrets, fleet).is_some_and(|deadline| self.is_due(deadline)),
+            None => self.csr_deadline(agent, secrets, fleet).is_some_and(|deadline| self.is_due(deadline)),
         };
         if needs_key {
             let holder =
@@ -164,6 +177,24 @@ impl CertificatePlanner<'_> {
         self.is_due(validity.renewal_time(&secret.agent, bundle).max(useful_from))
     }
 
+    /// Returns when the operator stops waiting for a CSR. `None` if the agent has its own key or cannot receive one.
+    fn csr_deadline(
+        &self,
+        agent: &AgentSummary,
+        secrets: &[Arc<AgentCertificate>],
+        fleet: &FleetEntry,
+    ) -> Option<Timestamp> {
+        let can_receive_key = agent.accepts_connection_settings() && agent.is_connected() && is_loaded(fleet);
+        let has_own_key = secrets.iter().any(|secret| secret.origin == KeyOrigin::Agent);
+        if has_own_key || !can_receive_key {
+            return None;
+        }
+        let agent_since = agent.connected.as_ref().map(|connected| connected.since).max(agent.accepted_since)?;
+        // After a crash, the status still says "connected", but the agent needs time to return and repeat its CSR.
+        let since = agent_since.max(self.leader_since);
+        Some(saturating_add(since, CSR_TIMEOUT))
+    }
+
     fn is_old(&mut self, secret: &AgentCertificate) -> bool {
         self.is_due(saturating_add(secret.created_at, NEW_SECRET_GRACE_PERIOD))
     }
@@ -200,14 +231,6 @@ fn expiry(secret: &AgentCertificate) -> Option<Timestamp> {
     }
     let refusal = secret.refusal.as_ref()?;
     Some(saturating_add(refusal.refused_at, REFUSAL_RETENTION))
-}
-
-/// Returns when the operator stops waiting for a CSR. `None` if the agent has its own key or cannot receive one.
-fn csr_deadline(agent: &AgentSummary, secrets: &[Arc<AgentCertificate>], fleet: &FleetEntry) -> Option<Timestamp> {
-    let can_receive_key = agent.accepts_connection_settings() && agent.is_connected() && is_loaded(fleet);
-    let has_own_key = secrets.iter().any(|secret| secret.origin == KeyOrigin::Agent);
-    let since = agent.connected.as_ref().map(|connected| connected.since).max(agent.accepted_since)?;
-    (can_receive_key && !has_own_key).then(|| saturating_add(since, CSR_TIMEOUT))
 }
 
 fn is_of_current_fleet(secret: &AgentCertificate, agent: &AgentSummary) -> bool {

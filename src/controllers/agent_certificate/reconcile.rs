@@ -25,7 +25,7 @@ use super::{
     actions::{self, CsrAction},
     cert_manager::CertManager,
     observe::{NamespacedAgent, ObservedCertificates, triggers},
-    plan::{CertificatePlan, CertificateStep, plan},
+    plan::{CertificatePlan, CertificateStep, LeaderTimes, plan},
     revocation::{RevocationPlanner, plan_without_ca},
 };
 use crate::{
@@ -60,15 +60,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_DELAY: Duration = Duration::from_secs(600);
 
 /// Issues and revokes the certificates of agents until the future is dropped.
-pub(in crate::controllers) async fn run(context: &CertificateContext) {
+pub(in crate::controllers) async fn run(context: &CertificateContext, leader_since: Timestamp) {
     // With incomplete caches, an agent would look as if it had no object, or had never sent a CSR.
     context.agents.synced().await;
     context.certificates.wait_until_synced().await;
     // This cannot fail, because the cache holds the sender.
     let _ = context.fleet_cache.synced().wait_for(|synced| *synced).await;
-    let orphans = Mutex::default();
+    let leader = Mutex::new(LeaderTimes::new(leader_since));
     let plan_issuance = |observed: &_, ca: Option<&SigningCa>, now| {
-        ca.map(|ca| plan(observed, &mut orphans.lock(), &context.fleet_cache.load(), ca, now)).unwrap_or_default()
+        ca.map(|ca| plan(observed, &mut leader.lock(), &context.fleet_cache.load(), ca, now)).unwrap_or_default()
     };
     let plan_revocation = |observed: &ObservedCertificates, ca: Option<&SigningCa>, now| {
         let Some(ca) = ca else { return plan_without_ca(observed) };

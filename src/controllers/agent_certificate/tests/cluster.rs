@@ -31,7 +31,7 @@ use crate::{
         agent_certificate::{
             actions::{self, CsrAction},
             observe::{NamespacedAgent, ObservedCertificates},
-            plan::{CertificateStep, plan},
+            plan::{CertificateStep, LeaderTimes, plan},
             revocation::RevocationPlanner,
         },
         certificate_authority::plan::plan_revocation_list,
@@ -48,7 +48,7 @@ pub(super) struct World {
     pub(super) ca: SigningCa,
     pub(super) now: Timestamp,
     /// The state that the leader keeps in memory.
-    orphans: RefCell<BTreeMap<NamespacedAgent, Timestamp>>,
+    pub(super) leader: RefCell<LeaderTimes>,
     /// The number of writes so far.
     pub(super) writes: usize,
 }
@@ -66,7 +66,7 @@ impl World {
             deleted: DeletedRevokedAgents::default(),
             ca: SigningCa { authority, trusted },
             now: at(0),
-            orphans: RefCell::default(),
+            leader: RefCell::new(LeaderTimes::new(Timestamp::UNIX_EPOCH)),
             writes: 0,
         };
         world.settle();
@@ -149,7 +149,7 @@ impl World {
         let list = self.revocations().map(|it| it.revocations).unwrap_or_default();
         let (ca, now, mut steps) = (&self.ca, self.now, Vec::new());
         for observed in self.observe() {
-            let issuance = plan(&observed, &mut self.orphans.borrow_mut(), &snapshot, ca, now);
+            let issuance = plan(&observed, &mut self.leader.borrow_mut(), &snapshot, ca, now);
             let revocation = RevocationPlanner { list: &list, ca, now }.plan(&observed);
             steps.extend(revocation.steps.into_iter().chain(issuance.steps).map(|step| (observed.agent.clone(), step)));
         }

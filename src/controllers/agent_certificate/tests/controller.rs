@@ -65,7 +65,9 @@ impl Bench {
             tokio::spawn(certificates.clone().run(server.client().into(), Scope::All)),
             tokio::spawn(trust.clone().run(server.client().into(), "opamp-system".into())),
             tokio::spawn(async move {
-                tokio::join!(certificate_authority::run(&leader), agent_certificate::run(&leader));
+                // The wait for a CSR uses the wall clock, which these tests cannot advance.
+                let leader_since = Timestamp::UNIX_EPOCH;
+                tokio::join!(certificate_authority::run(&leader), agent_certificate::run(&leader, leader_since));
             }),
         ];
         let bench = Self { server: server.clone(), certificates, trust, context, faults, tasks };

@@ -1,6 +1,6 @@
 //! Tests how single fields of Agents and fleets change the plans.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use opamp_operator_api::agent::Access;
 use opamp_operator_core::{
@@ -12,7 +12,7 @@ use opamp_operator_core::{
 use super::{
     super::{
         observe::certificate_settings,
-        plan::{CertificatePlan, CertificateStep, plan},
+        plan::{CertificatePlan, CertificateStep, LeaderTimes, plan},
         revocation::RevocationPlanner,
     },
     Eligibility, at,
@@ -44,7 +44,7 @@ fn plan_with(world: &World, fleet: FleetEntry, change: impl FnOnce(&mut AgentSum
     let mut observed = world.observe().remove(0);
     change(Arc::make_mut(observed.object.as_mut().unwrap()));
     let snapshot = FleetCache::fixed(vec![Arc::new(fleet)], Policy::default()).load();
-    plan(&observed, &mut BTreeMap::new(), &snapshot, &world.ca, world.now)
+    plan(&observed, &mut world.leader.borrow_mut(), &snapshot, &world.ca, world.now)
 }
 
 #[test]
@@ -70,6 +70,18 @@ fn operator_generates_key_for_agents_that_send_no_csr_in_30_seconds() {
         let generates = matches!(plan.steps[..], [CertificateStep::GenerateKey(..)]);
         assert_eq!((generates, plan.look_again), (due.is_none(), due.map(at)), "{connected}, {accepted}");
     }
+}
+
+#[test]
+fn new_leader_waits_30_seconds_for_a_csr_that_a_crash_may_have_lost() {
+    let world = world(Eligibility::Admitted);
+    world.leader.replace(LeaderTimes::new(at(-5)));
+
+    let plan = plan_with(&world, issuing(), |agent| {
+        agent.connected.as_mut().unwrap().since = at(-99);
+        agent.accepted_since = Some(at(-99));
+    });
+    assert_eq!((plan.steps, plan.look_again), (vec![], Some(at(25))));
 }
 
 #[test]
