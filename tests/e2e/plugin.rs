@@ -13,16 +13,21 @@ use crate::harness::{Kind, Load, Reached, Scenario, fleet, remote_config, resour
 
 const SOON: Duration = Duration::from_secs(60);
 
+fn program(arguments: &str) -> Command {
+    let path = Path::new(env!("CARGO_BIN_EXE_opamp-operator")).with_file_name("kubectl-opamp");
+    assert!(path.exists(), "{} is missing; run: make plugin", path.display());
+    let mut command = Command::new(path);
+    command.args(arguments.split(' ')).current_dir(env!("CARGO_MANIFEST_DIR")).kill_on_drop(true);
+    command
+}
+
 /// The plugin in a namespace of a test.
 pub struct Plugin<'a>(pub &'a Scenario, pub &'a str);
 
 impl Plugin<'_> {
     fn command(&self, arguments: &str) -> Command {
-        let program = Path::new(env!("CARGO_BIN_EXE_opamp-operator")).with_file_name("kubectl-opamp");
-        assert!(program.exists(), "{} is missing; run: make plugin", program.display());
-        let mut command = Command::new(program);
-        command.args(arguments.split(' ')).args(["-n", self.1, "--kubeconfig"]).arg(&self.0.cluster.kubeconfig);
-        command.current_dir(env!("CARGO_MANIFEST_DIR")).kill_on_drop(true);
+        let mut command = program(arguments);
+        command.args(["-n", self.1, "--kubeconfig"]).arg(&self.0.cluster.kubeconfig);
         command
     }
 
@@ -53,6 +58,16 @@ impl Plugin<'_> {
 
 fn base(level: &str) -> Value {
     remote_config("base").file("a.yaml", &format!("level: {level}\n")).build()
+}
+
+#[tokio::test]
+async fn plan_with_an_empty_kubeconfig_variable_checks_only_the_files() {
+    let mut plan = program("plan -f config/quickstart.yaml");
+    plan.env_clear().env("KUBECONFIG", "").env("HOME", "/nonexistent");
+
+    let output = plan.output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("No cluster is configured"), "{output:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

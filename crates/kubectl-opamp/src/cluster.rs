@@ -10,13 +10,13 @@ use futures::{StreamExt as _, future::ready, stream::BoxStream};
 use k8s_openapi::NamespaceResourceScope;
 use kube::{
     Api, Client, Config, Resource, ResourceExt as _,
-    api::{ListParams, ObjectList, Patch, PatchParams, Request},
+    api::{GetParams, ListParams, ObjectList, Patch, PatchParams, Request},
     config::{KubeConfigOptions, Kubeconfig},
     runtime::{WatchStreamExt as _, reflector, watcher},
 };
 use opamp::{InstanceUid, reports::Attributes};
 use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
 use crate::{
@@ -88,7 +88,11 @@ impl<'a> Cluster<'a> {
             (None, Some(_)) => Config::from_kubeconfig(&options).await?,
             (None, None) => Config::infer().await?,
         };
-        Ok(Self { client: config.try_into()?, arguments })
+        Ok(Self::new(config.try_into()?, arguments))
+    }
+
+    pub fn new(client: Client, arguments: &'a ClusterArguments) -> Self {
+        Self { client, arguments }
     }
 
     pub fn namespace(&self) -> &str {
@@ -122,8 +126,10 @@ impl<'a> Cluster<'a> {
     /// Returns the API for all namespaces, if the user may list them.
     pub async fn everywhere<K: NamespacedKind>(&self) -> Result<Option<Api<K>>> {
         let api = Api::all(self.client.clone());
-        match api.list_metadata(&ListParams::default().limit(1)).await {
-            Ok(_) => Ok(Some(api)),
+        let request = Request::new(api.resource_url()).list_metadata(&ListParams::default().limit(1))?;
+        // The first object may be undecodable.
+        match self.client.request(request).await {
+            Ok(IgnoredAny) => Ok(Some(api)),
             Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
             Err(kube::Error::Api(status)) if status.code == 404 => {
                 bail!("the cluster does not know the kind {}; install opamp-operator", K::kind(&()))
@@ -188,9 +194,16 @@ pub(crate) fn attributes(agent: &Agent) -> Attributes {
 
 pub(crate) async fn get<K: NamespacedKind>(api: &Api<K>, name: &str) -> Result<K> {
     let namespace = api.namespace().unwrap_or_default();
-    let found = of_items(api).get_opt(name).await?;
-    let item = found.with_context(|| format!("{} {name} not found in namespace {namespace}", K::kind(&())))?;
-    Ok(item.decoded?)
+    get_opt(api, name).await?.with_context(|| format!("{} {name} not found in namespace {namespace}", K::kind(&())))
+}
+
+/// Returns `None` if the object does not exist. Fails if it cannot be decoded.
+pub(crate) async fn get_opt<K: Clone + DeserializeOwned + Resource>(api: &Api<K>, name: &str) -> Result<Option<K>> {
+    let request = Request::new(api.resource_url()).get(name, &GetParams::default())?;
+    match api.clone().into_client().request::<Item<K>>(request).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+        item => Ok(Some(item?.decoded?)),
+    }
 }
 
 fn of_items<K: NamespacedKind>(api: &Api<K>) -> Api<Item<K>> {

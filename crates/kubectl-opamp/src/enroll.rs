@@ -17,7 +17,7 @@ use opamp_operator_api::{
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{Cluster, as_arguments, get},
+    cluster::{Cluster, as_arguments, get, get_opt},
     terminal::{Page, note},
 };
 
@@ -114,7 +114,7 @@ async fn set_server(
         let pem = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
         server["tls"] = json!({"ca_pem": pem});
     } else if arguments.output == EnrollFormat::Supervisor {
-        let published = cluster.beside::<ConfigMap>(fleet).get_opt("opamp-ca").await?;
+        let published = get_opt(&cluster.beside::<ConfigMap>(fleet), "opamp-ca").await?;
         let pem = published.and_then(|config_map| config_map.data?.remove("ca.crt"));
         server["tls"] =
             json!({"ca_pem": pem.context("the namespace has no ConfigMap opamp-ca; add --ca-file or --system-cas")?});

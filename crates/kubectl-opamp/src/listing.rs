@@ -116,15 +116,21 @@ impl<K: Resource> Resource for Item<K> {
 
 #[cfg(test)]
 mod tests {
+    use std::process::ExitCode;
+
+    use clap::Parser as _;
     use fake_api_server::{ApiServer, Kind};
     use futures::StreamExt as _;
+    use k8s_openapi::api::core::v1::ConfigMap;
     use kube::{Api, ResourceExt as _};
-    use opamp_operator_api::agent_fleet::AgentFleet;
+    use opamp_operator_api::{agent_fleet::AgentFleet, freeze::FREEZE_ANNOTATION};
     use serde_json::json;
 
     use super::*;
     use crate::{
-        cluster::{list_with_skipped, patch, watch},
+        PluginArguments, PluginCommand,
+        cluster::{Cluster, get_opt, list_with_skipped, patch, watch},
+        freeze, rollout,
         tests::{assert_contains, fleet},
     };
 
@@ -153,6 +159,17 @@ mod tests {
         (server, api)
     }
 
+    /// Runs `freeze` or `rollout` against the server.
+    async fn run(server: &ApiServer, line: &str) -> anyhow::Result<ExitCode> {
+        let arguments = PluginArguments::parse_from(format!("kubectl-opamp {line}").split(' '));
+        let cluster = Cluster::new(server.client(), &arguments.cluster);
+        match &arguments.command {
+            PluginCommand::Freeze(it) => freeze::run(&it.fleets, Some(it.until), &cluster).await,
+            PluginCommand::Rollout(command) => Box::pin(rollout::run(command, &cluster)).await,
+            _ => panic!("another command: {line}"),
+        }
+    }
+
     #[tokio::test]
     async fn list_names_an_undecodable_object_and_has_the_others() {
         let (server, api) = server();
@@ -177,6 +194,56 @@ mod tests {
         let api = Api::<AgentFleet>::namespaced(server.client(), "shops");
         let changed = patch(&api, "edge", |_| Ok(json!({"metadata": {"labels": {"a": "b"}}}))).await.unwrap();
         assert_eq!(changed.labels()["a"], "b");
+    }
+
+    #[tokio::test]
+    async fn config_map_with_a_late_date_in_its_managed_fields_can_be_read() {
+        let server = ApiServer::default();
+        let metadata = json!({"namespace": "shops", "name": "late", "managedFields": [{"time": LATE}]});
+        server.put("configmaps", json!({"metadata": metadata, "data": {"a": "b"}}));
+
+        let api = Api::<ConfigMap>::namespaced(server.client(), "shops");
+        assert_eq!(get_opt(&api, "late").await.unwrap().unwrap().data.unwrap()["a"], "b");
+        assert_eq!(get_opt(&api, "missing").await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn late_date_in_the_first_fleet_of_the_cluster_hides_no_other_fleet() {
+        let (server, _) = server();
+        let mut first = named("a");
+        first["metadata"]["managedFields"] = json!([{"time": LATE}]);
+        server.put(FLEETS, first);
+        server.put(FLEETS, named("edge"));
+
+        let arguments = PluginArguments::parse_from(["kubectl-opamp", "status"]);
+        let found = Cluster::new(server.client(), &arguments.cluster).find_fleet("edge").await.unwrap();
+        assert_eq!(found.name_any(), "edge");
+    }
+
+    #[tokio::test]
+    async fn freeze_of_all_fleets_fails_for_an_undecodable_one_but_freezes_the_others() {
+        let (server, _) = server();
+        server.put(FLEETS, undecodable("broken"));
+        server.put(FLEETS, named("edge"));
+
+        let error = run(&server, "freeze -A --until 2999-01-01").await.unwrap_err();
+        assert_contains(&error, &["could not change 1 fleet"]);
+        let edge = server.get(FLEETS, "shops", "edge").unwrap();
+        assert_eq!(edge["metadata"]["annotations"][FREEZE_ANNOTATION], "2999-01-01T00:00:00Z");
+        assert!(run(&server, "freeze edge -n shops --until 2999-01-02").await.is_ok(), "it does not name the other");
+    }
+
+    #[tokio::test]
+    async fn rollout_status_fails_if_a_remote_config_of_the_fleet_is_undecodable() {
+        let (server, _) = server();
+        server.install(Kind::custom("opamp.dev/v1alpha1", "RemoteConfig", "remoteconfigs"));
+        server.put(FLEETS, named("edge"));
+        let metadata = json!({"namespace": "shops", "name": "base"});
+        let status = json!({"conditions": [{"lastTransitionTime": LATE}]});
+        server.put("remoteconfigs", json!({"metadata": metadata, "spec": {}, "status": status}));
+
+        let error = run(&server, "rollout status edge -n shops").await.unwrap_err();
+        assert_contains(&error, &["RemoteConfig base -n shops cannot be decoded"]);
     }
 
     #[tokio::test]

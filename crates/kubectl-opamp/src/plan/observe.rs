@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use super::overlay::{StoredNamespace, is_source};
 use crate::{
-    cluster::{Cluster, list},
+    cluster::{Cluster, get_opt, list},
     diff::load,
     validate::manifest::Manifest,
 };
@@ -51,7 +51,7 @@ pub(super) async fn namespace(
             SourceKind::Secret => ApiResource::erase::<Secret>(&()),
         };
         let api = Api::<DynamicObject>::namespaced_with(cluster.client.clone(), name, &resource);
-        match permitted(api.get_opt(&source).await)? {
+        match permitted(get_opt(&api, &source).await)? {
             Some(found) => stored.objects.extend(found.map(|object| json!(object))),
             None => stored.unreadable.extend([(kind, source)]),
         }
@@ -94,7 +94,7 @@ pub(super) async fn agents(change: &mut ClusterChange, cluster: &Cluster<'_>, no
     }
     for namespace in change.agents.iter().filter_map(Agent::namespace).collect::<BTreeSet<_>>() {
         let api = Api::<ConfigMap>::namespaced(cluster.client.clone(), &namespace);
-        let found = permitted(api.get_opt(COMPONENTS_CONFIG_MAP).await)?.flatten();
+        let found = permitted(get_opt(&api, COMPONENTS_CONFIG_MAP).await)?.flatten();
         change.components.insert(namespace, found.and_then(|object| object.data).unwrap_or_default());
     }
     Ok(())
@@ -114,8 +114,8 @@ pub(super) async fn revisions(change: &mut ClusterChange, cluster: &Cluster<'_>)
 }
 
 /// Returns `None` if the user lacks the permission.
-fn permitted<T>(result: Result<T, impl Into<anyhow::Error>>) -> Result<Option<T>> {
-    match result.map_err(Into::into) {
+fn permitted<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
         Err(error) if matches!(error.downcast_ref(), Some(kube::Error::Api(status)) if status.code == 403) => Ok(None),
         result => result.map(Some),
     }
