@@ -19,9 +19,10 @@ RAISE_FILE_LIMIT := ulimit -Sn hard
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
-# The property tests take a third of the time. `make unit` and `make test` run them with all their cases.
+# Property tests and tests at scale take most of the time. `make unit` and `make test` run all of them, with all cases.
 .PHONY: check
 check: export PROPTEST_CASES ?= 8
+check: UNIT_FILTER := --skip _at_scale
 check: fmt clippy unit ## Check format and lints, and run the unit tests: the loop while you work
 
 # Many tests measure time. So everything is compiled first, and then one group of tests runs at a time, the fastest first.
@@ -144,7 +145,7 @@ export PROPTEST_RNG_SEED ?= 20261129
 
 .PHONY: unit
 unit: ## Run unit and property tests
-	$(RAISE_FILE_LIMIT) && cargo test --locked --workspace --lib --bins
+	$(RAISE_FILE_LIMIT) && cargo test --locked --workspace --lib --bins -- $(UNIT_FILTER)
 
 .PHONY: doctests
 doctests: ## Run the examples in the documentation and in the READMEs of the crates

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn asks_for_fewer_objects_until_a_page_is_small_enough() {
+    async fn asks_for_fewer_objects_until_a_page_is_small_enough_at_scale() {
         let server = ApiServer::default();
         for number in 0..20 {
             let metadata = json!({"namespace": "shop", "name": format!("large-{number}")});

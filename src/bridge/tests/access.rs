@@ -307,7 +307,7 @@ async fn a_denial_takes_effect_when_a_fleet_of_its_namespace_accepts_the_agent()
 }
 
 #[tokio::test(start_paused = true)]
-async fn removed_credential_closes_10000_connections_within_5_seconds() {
+async fn removed_credential_closes_10000_connections_within_5_seconds_at_scale() {
     let replica = Replica::with_max_sessions(20_000, vec![edge()]);
     let join = |_| {
         let socket = replica.open_by(&token());

@@ -115,7 +115,7 @@ fn wait_for_approval(replica: &Replica, number: usize) -> Vec<(Socket, Agent, Se
 }
 
 #[tokio::test(start_paused = true)]
-async fn agents_above_the_pending_approval_limit_are_rejected() {
+async fn agents_above_the_pending_approval_limit_are_rejected_at_scale() {
     // AMB-44
     let replica = Replica::alone(vec![manual()]);
     let mut all = wait_for_approval(&replica, 600);
@@ -151,7 +151,7 @@ async fn pending_agent_is_rejected_while_its_object_cannot_be_written() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sessions_above_the_approval_limit_are_dropped_after_a_disconnect() {
+async fn sessions_above_the_approval_limit_are_dropped_after_a_disconnect_at_scale() {
     let mut automatic = manual();
     automatic.enrollment.approval = Approval::Automatic;
     let replica = Replica::alone(vec![automatic]);

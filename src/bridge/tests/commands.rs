@@ -73,7 +73,7 @@ async fn condition_shows_that_the_agent_cannot_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn same_request_restarts_many_agents_evenly_over_the_period() {
+async fn same_request_restarts_many_agents_evenly_over_the_period_at_scale() {
     let replica = Replica::alone(vec![edge()]);
     let agents = (1..=100).map(|number| Agent::of(InstanceUid::from_wire(&[number; 16]).unwrap()));
     let all: Vec<_> = agents.map(|agent| join(&replica, agent, ACCEPTS_RESTART)).collect();

@@ -39,7 +39,7 @@ async fn agent_object_deleted_during_a_flood_of_changes_is_recreated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn simultaneous_timeouts_mark_every_agent_as_disconnected() {
+async fn simultaneous_timeouts_mark_every_agent_as_disconnected_at_scale() {
     let replica = Replica::with_max_sessions(1_000, vec![fleet("telemetry", "edge").giving("first")]);
     let mut agents: Vec<_> = (0..300).map(|_| Agent::new()).collect();
     for agent in &mut agents {

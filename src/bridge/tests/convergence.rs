@@ -308,7 +308,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, max_shrink_iters: 2_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn replicas_agree_where_an_agent_is_connected_and_it_keeps_its_uid(events in prop::collection::vec(event(), 1..60)) {
+    fn replicas_agree_where_an_agent_is_connected_and_it_keeps_its_uid_at_scale(events in prop::collection::vec(event(), 1..60)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
         runtime.block_on(async {
             let mut world = World::new();

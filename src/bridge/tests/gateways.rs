@@ -101,7 +101,7 @@ async fn agent_disconnect_affects_one_agent_and_a_closed_connection_all() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_agent_behind_a_gateway_is_disconnected_and_frees_its_place() {
+async fn silent_agent_behind_a_gateway_is_disconnected_and_frees_its_place_at_scale() {
     // AMB-12, AMB-15, HB-04
     let replica = Replica::with_max_sessions(5_000, plain("Bearer token-canary"));
     let gateway = by_token(&replica);

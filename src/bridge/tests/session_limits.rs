@@ -60,7 +60,7 @@ fn two_fleets() -> Vec<FleetEntry> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_client_cannot_use_up_all_sessions_or_objects() {
+async fn one_client_cannot_use_up_all_sessions_or_objects_at_scale() {
     let replica = Replica::with_max_sessions(3_000, two_fleets());
     let (token, other) = (token(), principal("token:shop/edge"));
     assert_eq!(flood(&replica, &token, 4_000, 1), 2_700);
@@ -81,7 +81,7 @@ async fn one_client_cannot_use_up_all_sessions_or_objects() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flood_from_one_client_does_not_delay_objects_of_other_clients() {
+async fn flood_from_one_client_does_not_delay_objects_of_other_clients_at_scale() {
     let replica = Replica::with_max_sessions(10_000, two_fleets());
     assert_eq!(flood(&replica, &token(), 3_000, 2), 3_000);
     advance(Duration::from_secs(10)).await;

@@ -232,7 +232,7 @@ fn cluster_name_flag_overrides_the_stored_cluster_name() {
 }
 
 #[test]
-fn ca_rotation_fails_when_the_bundle_is_full() {
+fn ca_rotation_fails_when_the_bundle_is_full_at_scale() {
     let mut stored = Stored::default();
     stored.settle(0);
     for number in 1..64 {

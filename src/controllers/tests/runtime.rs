@@ -198,7 +198,7 @@ async fn cleanup_removes_deleted_fleet_label_from_disconnected_agents() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_object_is_reconciled_during_a_flood_of_other_changes() {
+async fn new_object_is_reconciled_during_a_flood_of_other_changes_at_scale() {
     let world = World::start();
     world.run_for(SECOND).await;
     world.apply(BASE, inline(1));

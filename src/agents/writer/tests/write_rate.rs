@@ -41,7 +41,7 @@ async fn burst_of_changes_causes_one_patch_with_the_latest_state() {
 
 /// A hundred agents keep changing between failure and recovery, and the budget permits ten writes per second.
 #[test]
-fn constantly_changing_agents_do_not_delay_other_agents() {
+fn constantly_changing_agents_do_not_delay_other_agents_at_scale() {
     let (mut queue, quiet, start) = (WriteQueue::default(), agent(200), Instant::now());
     for tick in 0..3_000 {
         let now = start + Duration::from_millis(100) * tick;

@@ -276,7 +276,7 @@ async fn large_fleet_does_not_delay_certificates_of_other_fleets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn revocation_does_not_wait_for_1000_pending_writes() {
+async fn revocation_does_not_wait_for_1000_pending_writes_at_scale() {
     let server = api_server();
     let denied = || {
         many_agents("telemetry", 1_000, |member| {
@@ -338,7 +338,7 @@ async fn a_refused_write_of_the_ca_is_reported_and_retried_after_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn next_leader_recovers_after_a_crash_at_any_certificate_write() {
+async fn next_leader_recovers_after_a_crash_at_any_certificate_write_at_scale() {
     let members = || {
         let denied = member(4, Eligibility::Denied, KeyOrigin::Agent);
         let own = member(1, Eligibility::Admitted, KeyOrigin::Agent);
@@ -450,7 +450,7 @@ async fn interrupted_ca_rotation_creates_one_new_ca_and_trusts_both() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn issues_2000_certificates_within_the_write_rate_limit() {
+async fn issues_2000_certificates_within_the_write_rate_limit_at_scale() {
     let server = api_server();
     let bench = Bench::start(&server, &resources_of(many_agents("telemetry", 2_000, |_| ())));
     let start = Instant::now();
@@ -461,7 +461,7 @@ async fn issues_2000_certificates_within_the_write_rate_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn simultaneous_revocations_share_one_write_of_the_list() {
+async fn simultaneous_revocations_share_one_write_of_the_list_at_scale() {
     let server = api_server();
     let bench = Bench::start(&server, &resources_of(many_agents("telemetry", 200, |_| ())));
     bench.until("all have a certificate", |bench| bench.certificates.all().len() == 200).await;

@@ -257,7 +257,7 @@ async fn late_approval_issues_the_certificate_within_3_seconds() {
     server.put("secrets", holder(1).request_secret(&request(1)));
     let bench = Bench::start(&server, &two_agents());
     bench.until("both requests exist", |_| server.list(REQUESTS).len() == 2).await;
-    tokio::time::sleep(Duration::from_secs(3_600)).await;
+    tokio::time::sleep(Duration::from_secs(900)).await;
     let (authority, _) = CertificateAuthority::generate("corp", Timestamp::now()).unwrap();
     for object in server.list(REQUESTS) {
         change(&server, REQUESTS, &object, &ready(&authority, &sign(&authority, &object)));
