@@ -31,7 +31,6 @@ mod tests;
 use std::{collections::BTreeSet, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures::FutureExt as _;
-use jiff::Timestamp;
 use tokio::{sync::watch, time::sleep};
 
 pub use self::{context::Context, metrics::ControllerMetrics};
@@ -67,7 +66,7 @@ async fn lead(context: &Arc<Context>) {
     tokio::join!(
         reconcile_resources(Arc::clone(context)).boxed(),
         certificate_authority::run(&context.certificates),
-        agent_certificate::run(&context.certificates, Timestamp::now())
+        agent_certificate::run(&context.certificates)
     );
 }
 

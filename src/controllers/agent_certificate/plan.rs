@@ -58,7 +58,7 @@ pub(super) struct CertificatePlan {
 
 /// The times that only the leader knows. No object contains them, so a new leader starts counting from zero.
 pub(super) struct LeaderTimes {
-    /// Since when this replica has been the leader.
+    /// Since when this replica has been the leader, with complete caches.
     since: Timestamp,
     /// Since when each Agent object has been missing.
     orphans: BTreeMap<NamespacedAgent, Timestamp>,

@@ -60,12 +60,22 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_DELAY: Duration = Duration::from_secs(600);
 
 /// Issues and revokes the certificates of agents until the future is dropped.
-pub(in crate::controllers) async fn run(context: &CertificateContext, leader_since: Timestamp) {
-    // With incomplete caches, an agent would look as if it had no object, or had never sent a CSR.
+pub(in crate::controllers) async fn run(context: &CertificateContext) {
+    wait_for_caches(context).await;
+    // No agent can connect to this replica before its caches are complete.
+    run_since(context, Timestamp::now()).await;
+}
+
+/// With incomplete caches, an agent would look as if it had no object, or had never sent a CSR.
+pub(super) async fn wait_for_caches(context: &CertificateContext) {
     context.agents.synced().await;
     context.certificates.wait_until_synced().await;
     // This cannot fail, because the cache holds the sender.
     let _ = context.fleet_cache.synced().wait_for(|synced| *synced).await;
+}
+
+/// Like [`run`], for a leader whose caches have been complete since this time.
+pub(super) async fn run_since(context: &CertificateContext, leader_since: Timestamp) {
     let leader = Mutex::new(LeaderTimes::new(leader_since));
     let plan_issuance = |observed: &_, ca: Option<&SigningCa>, now| {
         ca.map(|ca| plan(observed, &mut leader.lock(), &context.fleet_cache.load(), ca, now)).unwrap_or_default()

@@ -14,6 +14,7 @@ use tokio::{
 };
 
 use super::{
+    super::reconcile::{run_since, wait_for_caches},
     Eligibility, Member, Resources, agent_key, api_server,
     certificate_secret::{holder, request},
     member, resources_of, uid,
@@ -27,7 +28,7 @@ use crate::{
         trust_store::TrustStore,
     },
     controllers::{
-        agent_certificate, certificate_authority,
+        certificate_authority,
         certificate_context::{CertificateContext, IssuerFaults},
     },
     kubernetes::Scope,
@@ -65,9 +66,12 @@ impl Bench {
             tokio::spawn(certificates.clone().run(server.client().into(), Scope::All)),
             tokio::spawn(trust.clone().run(server.client().into(), "opamp-system".into())),
             tokio::spawn(async move {
-                // The wait for a CSR uses the wall clock, which these tests cannot advance.
-                let leader_since = Timestamp::UNIX_EPOCH;
-                tokio::join!(certificate_authority::run(&leader), agent_certificate::run(&leader, leader_since));
+                let issue = async {
+                    wait_for_caches(&leader).await;
+                    // The wait for a CSR uses the wall clock, which these tests cannot advance.
+                    run_since(&leader, Timestamp::UNIX_EPOCH).await;
+                };
+                tokio::join!(certificate_authority::run(&leader), issue);
             }),
         ];
         let bench = Self { server: server.clone(), certificates, trust, context, faults, tasks };
