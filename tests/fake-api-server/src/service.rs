@@ -13,6 +13,7 @@ use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream}
 use http_body_util::{BodyExt as _, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::Frame;
 use kube::client::Body;
+use serde::Serialize;
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -90,7 +91,8 @@ fn respond(code: u16, body: Value) -> Response {
     respond_in_lines(code, stream::iter([body]))
 }
 
-fn respond_in_lines(code: u16, lines: impl Stream<Item = Value> + Send + 'static) -> Response {
-    let frames = lines.map(|line| Ok(Frame::data(Bytes::from(format!("{line}\n")))));
+fn respond_in_lines(code: u16, lines: impl Stream<Item = impl Serialize> + Send + 'static) -> Response {
+    let texts = lines.map(|line| serde_json::to_string(&line).expect("all keys are strings"));
+    let frames = texts.map(|text| Ok(Frame::data(Bytes::from(text + "\n"))));
     http::Response::builder().status(code).body(StreamBody::new(frames).boxed_unsync()).expect("the code is valid")
 }

@@ -7,7 +7,8 @@ use futures::{
     stream::{self, BoxStream},
 };
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use tokio::{sync::watch::Receiver, time::sleep};
 
 use crate::{
@@ -19,12 +20,20 @@ use crate::{
 /// A real server ends a watch without `timeoutSeconds` after 30 to 60 minutes.
 const DEFAULT_TIMEOUT_SECONDS: u64 = 1_800;
 
+/// As in the real API server, `type` precedes `object`. Clients rely on that to decode the object without a copy.
+#[derive(Serialize)]
+pub(crate) struct WatchEvent {
+    #[serde(rename = "type")]
+    event_type: &'static str,
+    object: Value,
+}
+
 /// Returns the events of a watch. They end at its timeout, or with an error if its version is too old.
 pub(crate) fn events(
     request: Request,
     kind: &Kind,
     store: Arc<Mutex<Store>>,
-) -> Result<BoxStream<'static, Value>, Failure> {
+) -> Result<BoxStream<'static, WatchEvent>, Failure> {
     let selector = Selector::of(&request, kind)?;
     let timeout = Duration::from_secs(request.number("timeoutSeconds").unwrap_or(DEFAULT_TIMEOUT_SECONDS));
     let writes = store.lock().subscribe();
@@ -33,7 +42,7 @@ pub(crate) fn events(
         let mut watch = watch?;
         Some(match watch.next_events().await {
             Ok(events) => (events, Some(watch)),
-            Err(failure) => (vec![json!({"type": "ERROR", "object": failure.status()})], None),
+            Err(failure) => (vec![WatchEvent { event_type: "ERROR", object: failure.status() }], None),
         })
     });
     Ok(batches.flat_map(stream::iter).take_until(sleep(timeout)).boxed())
@@ -50,7 +59,7 @@ struct Watch {
 
 impl Watch {
     /// Waits until there are events for the client.
-    async fn next_events(&mut self) -> Result<Vec<Value>, Failure> {
+    async fn next_events(&mut self) -> Result<Vec<WatchEvent>, Failure> {
         loop {
             let events = self.take_events()?;
             if !events.is_empty() {
@@ -60,7 +69,7 @@ impl Watch {
         }
     }
 
-    fn take_events(&mut self) -> Result<Vec<Value>, Failure> {
+    fn take_events(&mut self) -> Result<Vec<WatchEvent>, Failure> {
         let store = self.store.lock();
         let resource = &self.request.resource;
         let events = if let Some(version) = self.sent_version {
@@ -74,7 +83,7 @@ impl Watch {
     }
 
     /// For the client, an object is added when the selector starts to select it, and deleted when that ends.
-    fn event_for(&self, change: &Change) -> Option<Value> {
+    fn event_for(&self, change: &Change) -> Option<WatchEvent> {
         let before = change.before.as_deref().filter(|object| self.selector.selects(object));
         let after = change.after.as_deref().filter(|object| self.selector.selects(object));
         match (before, after) {
@@ -84,13 +93,13 @@ impl Watch {
             (Some(before), None) => {
                 // The client continues its next watch from the version in the last event.
                 let mut event = self.event("DELETED", before);
-                event["object"]["metadata"]["resourceVersion"] = change.version.to_string().into();
+                event.object["metadata"]["resourceVersion"] = change.version.to_string().into();
                 Some(event)
             }
         }
     }
 
-    fn event(&self, event_type: &str, object: &Value) -> Value {
-        json!({"type": event_type, "object": self.request.present(object)})
+    fn event(&self, event_type: &'static str, object: &Value) -> WatchEvent {
+        WatchEvent { event_type, object: self.request.present(object) }
     }
 }
