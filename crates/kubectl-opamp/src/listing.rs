@@ -1,11 +1,15 @@
-//! Decodes the objects of a list or a watch one by one. A tenant can store dates that we cannot read, and its object
-//! must not hide those of others.
+//! Decodes each object of a response on its own. A tenant can store dates and nested fields that we cannot read, and
+//! its object must not hide those of others.
 
-use std::{borrow::Cow, error::Error, fmt};
+use std::{borrow::Cow, collections::BTreeMap, error::Error, fmt};
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{FieldsV1, ManagedFieldsEntry};
 use kube::{Resource, core::ObjectMeta};
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::{
+    Value,
+    value::{RawValue, to_raw_value},
+};
 
 /// The objects of a list, or the current objects of a watch.
 pub(crate) struct Listing<K> {
@@ -53,36 +57,63 @@ pub(crate) struct Item<K> {
     pub decoded: Result<K, Undecodable>,
 }
 
-impl<'de, K: DeserializeOwned> Deserialize<'de> for Item<K> {
+impl<'de, K: DeserializeOwned + Resource> Deserialize<'de> for Item<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut object = Value::deserialize(deserializer)?;
-        let text = |path| object.pointer(path).and_then(Value::as_str).map(str::to_owned);
-        let identity = ObjectMeta {
-            namespace: text("/metadata/namespace"),
-            name: text("/metadata/name"),
-            resource_version: text("/metadata/resourceVersion"),
-            ..ObjectMeta::default()
-        };
-        let kind = text("/kind").unwrap_or_default();
-        let decoded = decode(&mut object).map_err(|error| Undecodable {
-            kind,
-            namespace: identity.namespace.clone().unwrap_or_default(),
-            name: identity.name.clone().unwrap_or_default(),
+        let json = Box::<RawValue>::deserialize(deserializer)?;
+        let Header { kind, metadata } = serde_json::from_str(json.get()).map_err(serde::de::Error::custom)?;
+        let Identity { namespace, name, resource_version } = metadata;
+        let decoded = decode(&json).map_err(|error| Undecodable {
+            kind: kind.unwrap_or_default(),
+            namespace: namespace.clone().unwrap_or_default(),
+            name: name.clone().unwrap_or_default(),
             cause: error.to_string(),
         });
-        Ok(Self { identity, decoded })
+        Ok(Self { identity: ObjectMeta { namespace, name, resource_version, ..ObjectMeta::default() }, decoded })
     }
 }
 
-fn decode<K: DeserializeOwned>(object: &mut Value) -> serde_json::Result<K> {
-    if let Ok(decoded) = K::deserialize(&*object) {
-        return Ok(decoded);
+/// The part of an object that can always be decoded.
+#[derive(Deserialize)]
+struct Header {
+    kind: Option<String>,
+    metadata: Identity,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Identity {
+    namespace: Option<String>,
+    name: Option<String>,
+    resource_version: Option<String>,
+}
+
+/// The fields of a JSON object. Their values are not parsed, so they may have any depth.
+type Fields<'a> = BTreeMap<String, &'a RawValue>;
+
+/// Never fails because of `managedFields`. The operator does not read them, so it serves such an object.
+fn decode<K: DeserializeOwned + Resource>(json: &RawValue) -> serde_json::Result<K> {
+    let mut fields: Fields = serde_json::from_str(json.get())?;
+    let mut metadata: Fields = serde_json::from_str(fields.get("metadata").map_or("{}", |it| it.get()))?;
+    let managed_fields = metadata.remove("managedFields");
+    let metadata = to_raw_value(&metadata)?;
+    fields.insert("metadata".into(), &metadata);
+    // An error from a `Value` has no position, which would be one in a text that the user never sees.
+    let value: Value = serde_json::to_value(&fields)?;
+    let mut object: K = serde_json::from_value(value)?;
+    object.meta_mut().managed_fields = managed_fields.and_then(decode_field_sets);
+    Ok(object)
+}
+
+/// Keeps of each manager only the fields that it owns, which `plan` needs.
+fn decode_field_sets(managed_fields: &RawValue) -> Option<Vec<ManagedFieldsEntry>> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Entry {
+        fields_v1: Option<FieldsV1>,
     }
-    // The operator never reads this field, so it still serves the object.
-    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.remove("managedFields");
-    }
-    K::deserialize(&*object)
+    let entries: Vec<Entry> = serde_json::from_str(managed_fields.get()).ok()?;
+    let complete = |Entry { fields_v1 }| ManagedFieldsEntry { fields_v1, ..ManagedFieldsEntry::default() };
+    Some(entries.into_iter().map(complete).collect())
 }
 
 impl<K: Resource> Resource for Item<K> {
@@ -188,12 +219,29 @@ mod tests {
     async fn object_with_a_late_date_in_its_managed_fields_can_be_changed() {
         let (server, _) = server();
         let mut object = named("edge");
-        object["metadata"]["managedFields"] = json!([{"time": LATE}]);
+        object["metadata"]["managedFields"] = json!([{"time": LATE, "fieldsV1": {"f:spec": {}}}]);
         server.put(FLEETS, object);
 
         let api = Api::<AgentFleet>::namespaced(server.client(), "shops");
         let changed = patch(&api, "edge", |_| Ok(json!({"metadata": {"labels": {"a": "b"}}}))).await.unwrap();
         assert_eq!(changed.labels()["a"], "b");
+        assert_eq!(changed.managed_fields()[0].fields_v1, Some(FieldsV1(json!({"f:spec": {}}))));
+    }
+
+    #[tokio::test]
+    async fn deep_managed_fields_fail_no_list_and_no_watch() {
+        let (server, api) = server();
+        server.put(FLEETS, named("edge"));
+        let mut changes = watch(&api, "");
+        changes.next().await.unwrap().unwrap();
+        // serde_json decodes 128 levels.
+        let fields = (0..200).fold(json!({}), |inner, _| json!({"f:a": inner}));
+        let mut deep = named("deep");
+        deep["metadata"]["managedFields"] = json!([{"fieldsV1": fields}]);
+        server.put(FLEETS, deep);
+
+        assert_eq!(names(&changes.next().await.unwrap().unwrap()), ["deep", "edge"]);
+        assert_eq!(names(&list_with_skipped(&api, "").await.unwrap()), ["deep", "edge"]);
     }
 
     #[tokio::test]
@@ -230,7 +278,7 @@ mod tests {
         assert_contains(&error, &["could not change 1 fleet"]);
         let edge = server.get(FLEETS, "shops", "edge").unwrap();
         assert_eq!(edge["metadata"]["annotations"][FREEZE_ANNOTATION], "2999-01-01T00:00:00Z");
-        assert!(run(&server, "freeze edge -n shops --until 2999-01-02").await.is_ok(), "it does not name the other");
+        assert!(run(&server, "freeze edge -n shops --until 2999-01-02").await.is_ok(), "only the named fleet counts");
     }
 
     #[tokio::test]
@@ -239,8 +287,7 @@ mod tests {
         server.install(Kind::custom("opamp.dev/v1alpha1", "RemoteConfig", "remoteconfigs"));
         server.put(FLEETS, named("edge"));
         let metadata = json!({"namespace": "shops", "name": "base"});
-        let status = json!({"conditions": [{"lastTransitionTime": LATE}]});
-        server.put("remoteconfigs", json!({"metadata": metadata, "spec": {}, "status": status}));
+        server.put("remoteconfigs", json!({"metadata": metadata, "spec": {"files": "not a list"}}));
 
         let error = run(&server, "rollout status edge -n shops").await.unwrap_err();
         assert_contains(&error, &["RemoteConfig base -n shops cannot be decoded"]);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{
     Api, Resource as _, ResourceExt as _,
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use super::overlay::{StoredNamespace, is_source};
 use crate::{
-    cluster::{Cluster, get_opt, list},
+    cluster::{Cluster, get_opt, list, list_with_skipped},
     diff::load,
     validate::manifest::Manifest,
 };
@@ -65,8 +65,13 @@ async fn resources(namespace: &str, cluster: &Cluster<'_>) -> Result<Vec<Value>>
     for names in crds::all().into_iter().map(|it| it.spec.names).filter(|names| names.kind != Agent::kind(&())) {
         let resource = ApiResource { kind: names.kind, plural: names.plural, ..ApiResource::erase::<AgentFleet>(&()) };
         let api = Api::<DynamicObject>::namespaced_with(cluster.client.clone(), namespace, &resource);
-        let listed = list(&api, "").await.with_context(|| format!("cannot list {}", resource.plural))?;
-        objects.extend(listed.iter().map(|object| json!(object)));
+        let mut listed =
+            list_with_skipped(&api, "").await.with_context(|| format!("cannot list {}", resource.plural))?;
+        // Without it, the plan would take the object in the files for a new one.
+        if let Some(object) = listed.skipped.pop() {
+            bail!(object);
+        }
+        objects.extend(listed.objects.iter().map(|object| json!(object)));
     }
     Ok(objects)
 }
