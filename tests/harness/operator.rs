@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     net::SocketAddr,
+    os::unix::process::ExitStatusExt as _,
     path::PathBuf,
     process::{ExitStatus, Stdio},
     time::{Duration, Instant},
@@ -24,6 +25,7 @@ use super::{
 const START: Duration = Duration::from_secs(60);
 /// How long a drain may take: 500 connections a second, and the status that is still to be written.
 const DRAIN: Duration = Duration::from_secs(60);
+const SIGKILL: i32 = 9;
 
 /// The settings of an operator process.
 #[derive(Clone)]
@@ -140,9 +142,10 @@ impl Operator {
         self.revive().await
     }
 
-    /// Waits until it has ended for any reason.
-    pub async fn ended(&mut self) {
-        self.child.wait().await.expect("it ends");
+    /// Waits until someone has killed it. Fails if it ends by itself.
+    pub async fn killed(&mut self) {
+        let status = self.child.wait().await.expect("it ends");
+        assert_eq!(status.signal(), Some(SIGKILL), "the operator ended with {status}:\n{}", self.log_tail());
     }
 
     /// Kills it.

@@ -19,8 +19,8 @@ use crate::{
     },
 };
 
-/// Each write means two restarts, and the agent backs off in the meantime.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(150);
+/// Each write means two restarts, and the agent backs off in the meantime. Each new leader waits 30 s for a CSR.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(240);
 /// A Secret keeps the previous certificate under this key until the agent has used the new one.
 const PREVIOUS: &str = "previous.crt";
 
@@ -50,7 +50,7 @@ impl KillEnvironment {
 
     async fn revive(&self, mut operator: Operator) {
         loop {
-            operator.ended().await;
+            operator.killed().await;
             operator = operator.relaunch();
             self.proxy.follow(operator.pid());
         }

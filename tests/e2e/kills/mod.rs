@@ -15,9 +15,14 @@ use crate::{
 
 const NEW_CERTIFICATE: &str = "POST secrets (opamp.dev/agent-certificate)";
 
-/// Renewal is due after 45 to 60 s. The rest is enough for the restarts on a busy machine.
+/// Renewal is due after 68 to 90 s. The rest is for the restarts: on a busy machine, each takes up to 8 s.
 fn short_validity() -> Value {
-    json!({"duration": "2m", "renewBefore": "1m"})
+    json!({"duration": "3m", "renewBefore": "90s"})
+}
+
+/// The next certificate outlasts the test. The current one is still renewed by half of its own lifetime.
+fn lengthen_validity(environment: &KillEnvironment, endpoint: &str) {
+    apply_fleet(&environment.scenario, endpoint, "Automatic", &json!({"duration": "1h", "renewBefore": "20m"}));
 }
 
 /// The agent sends certificate requests.
@@ -27,6 +32,7 @@ async fn agent_key(environment: &KillEnvironment, endpoint: &str) {
     let swarm = environment.enrol(endpoint, Agents::asking_for_certificates).await;
     let first_ca = std::fs::read(scenario.ca().await).unwrap();
     environment.certified(&swarm).await;
+    lengthen_validity(environment, endpoint);
     environment.assert_one_certificate(&swarm).await;
     assert_eq!(std::fs::read(scenario.ca().await).unwrap(), first_ca, "restarts do not replace the CA");
     ca_rotation::rotate_and_renew(environment, &swarm).await;
@@ -39,6 +45,7 @@ async fn operator_key(environment: &KillEnvironment, endpoint: &str) {
     apply_fleet(&environment.scenario, endpoint, "Automatic", &short_validity());
     let swarm = environment.enrol(endpoint, Agents::taking_settings).await;
     let previous = environment.certified(&swarm).await;
+    lengthen_validity(environment, endpoint);
     let renewed = environment.renewed_in_time(&swarm, &previous).await;
     assert_ne!(renewed.key, previous.key, "each certificate has a new key");
     environment.assert_one_certificate(&swarm).await;

@@ -5,6 +5,7 @@ use std::{process::Command, time::Duration};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, DeleteParams};
 use serde_json::json;
+use tokio::net::TcpStream;
 
 use super::environment::{KillEnvironment, TIMEOUT};
 use crate::{
@@ -54,6 +55,12 @@ async fn wait_until_revoked(environment: &KillEnvironment, revoked: &AgentIdenti
 /// Checks that the certificate is refused under any uid.
 async fn assert_refused(scenario: &Scenario, endpoint: &str, revoked: &AgentIdentity) {
     let ca = scenario.try_ca().expect("the CA is published");
+    // A port that is closed after a kill would also refuse it.
+    let address = endpoint.split('/').nth(2).expect("a URL with a host");
+    wait_for("the operator listens", TIMEOUT, async || {
+        TcpStream::connect(address).await.map_err(|error| error.to_string())
+    })
+    .await;
     for seed in ["edge", "another"] {
         let thief = agents(1, "edge").seed(seed).trusting(&ca).presenting(revoked, &scenario.folder).start(endpoint);
         thief.all(Reached { failures: 2, ..Reached::default() }, TIMEOUT).await;
