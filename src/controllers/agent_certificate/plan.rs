@@ -9,7 +9,7 @@ use opamp_operator_core::{
     fleets::{FleetEntry, FleetSnapshot},
 };
 
-use super::observe::{NamespacedAgent, ObservedCertificates, certificate_settings, is_loaded};
+use super::observe::{NamespacedAgent, ObservedCertificates, certificate_settings};
 use crate::{
     certificates::{
         certificate_secret::{AgentCertificate, CertificateHolder, KeyOrigin, StoredCertificate, best_certificate},
@@ -184,7 +184,8 @@ impl CertificatePlanner<'_> {
         secrets: &[Arc<AgentCertificate>],
         fleet: &FleetEntry,
     ) -> Option<Timestamp> {
-        let can_receive_key = agent.accepts_connection_settings() && agent.is_connected() && is_loaded(fleet);
+        let can_receive_key =
+            agent.accepts_connection_settings() && agent.is_connected() && has_issuing_revision(agent, fleet);
         let has_own_key = secrets.iter().any(|secret| secret.origin == KeyOrigin::Agent);
         if has_own_key || !can_receive_key {
             return None;
@@ -231,6 +232,14 @@ fn expiry(secret: &AgentCertificate) -> Option<Timestamp> {
     }
     let refusal = secret.refusal.as_ref()?;
     Some(saturating_add(refusal.refused_at, REFUSAL_RETENTION))
+}
+
+/// Returns whether the agent's own revision issues certificates. Until a rollout reaches the agent, its replica stores
+/// none of its CSRs.
+fn has_issuing_revision(agent: &AgentSummary, fleet: &FleetEntry) -> bool {
+    let Some(assigned) = &agent.revision else { return false };
+    let revision = fleet.revisions().find(|revision| revision.hash().short() == *assigned.hash);
+    revision.and_then(|revision| revision.settings()).is_some_and(|settings| settings.issues_certificates())
 }
 
 fn is_of_current_fleet(secret: &AgentCertificate, agent: &AgentSummary) -> bool {

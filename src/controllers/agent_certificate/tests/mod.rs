@@ -91,9 +91,11 @@ impl Member {
         });
         let capability = (self.key_origin == KeyOrigin::Operator).then_some("AcceptsOpAMPConnectionSettings");
         let finalizer = self.has_finalizer.then_some("opamp.dev/revocation");
+        let hash = fleet(RevisionCertificate::Issued).revisions().next().unwrap().hash().short();
         json!({"apiVersion": "opamp.dev/v1alpha1", "kind": "Agent", "spec": {"access": access},
             "metadata": {"namespace": namespace, "name": self.agent.to_string(), "finalizers": finalizer.as_slice()},
             "status": {"fleet": self.fleet, "capabilities": capability.as_slice(), "certificate": certificate,
+                "revision": {"hash": hash, "fleetUID": "fleet-uid", "epoch": 1},
                 "conditions": [condition("Accepted", accepted, reason), condition("Connected", "True", "Open")]}})
     }
 

@@ -85,6 +85,24 @@ fn new_leader_waits_30_seconds_for_a_csr_that_a_crash_may_have_lost() {
 }
 
 #[test]
+fn operator_generates_no_key_before_the_rollout_reaches_the_agent() {
+    let previous = Arc::clone(fleet(RevisionCertificate::None).revisions().next().unwrap());
+    let previous_hash = previous.hash().short();
+    let mut rolling = issuing();
+    let Offering::Revisions(revisions) = &mut rolling.offering else { panic!("the fleet has revisions") };
+    revisions.update = revisions.current.replace(previous);
+    let world = world(Eligibility::Admitted);
+
+    let without_revision = plan_with(&world, rolling.clone(), |agent| agent.revision = None);
+    assert_eq!(without_revision.steps, []);
+    let waiting =
+        plan_with(&world, rolling.clone(), |agent| agent.revision.as_mut().unwrap().hash = previous_hash.into());
+    assert_eq!(waiting.steps, []);
+    let reached = plan_with(&world, rolling, |_| ());
+    assert!(matches!(reached.steps[..], [CertificateStep::GenerateKey(..)]), "{reached:?}");
+}
+
+#[test]
 fn operator_generates_no_key_for_agents_that_cannot_use_it() {
     let (mut admitted, pending) = (world(Eligibility::Admitted), world(Eligibility::PendingApproval));
     for (case, plan) in [
