@@ -95,7 +95,10 @@ impl StoredNamespace {
     fn fleets(&self, namespace: &str, manifests: &[Manifest<'_>]) -> Result<Vec<FleetEdit>> {
         let (is_fleet, mut edits) = (|object: &&Value| object["kind"] == *AgentFleet::kind(&()), BTreeMap::new());
         for object in self.objects.iter().filter(is_fleet) {
-            let after: AgentFleet = from_value(object.clone()).context("cannot decode a fleet; update the plugin")?;
+            let after: AgentFleet = from_value(object.clone()).with_context(|| {
+                let name = object["metadata"]["name"].as_str().unwrap_or_default();
+                format!("AgentFleet {name} -n {namespace} cannot be decoded; repair it, or update the plugin")
+            })?;
             edits.insert(after.name_any(), FleetEdit { before: Some(after.clone()), after });
         }
         for object in manifests.iter().map(|manifest| &manifest.object).filter(is_fleet) {
