@@ -5672,6 +5672,45 @@ spec:
     message: the operator must not create or change Secrets with tokens of ServiceAccounts
 ---
 # Source: opamp-operator/templates/admission-policy.yaml
+# The API server stores an object with 9,995 levels of managedFields, but then fails each list that
+# contains it, so no replica could start. The schemas of opamp.dev need fewer than 10 levels.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: opamp-operator-managed-fields
+  labels:
+    app.kubernetes.io/name: opamp-operator
+    app.kubernetes.io/instance: "opamp-operator"
+    app.kubernetes.io/version: "0.1.0"
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+    - apiGroups: [opamp.dev]
+      apiVersions: ["*"]
+      operations: [CREATE, UPDATE]
+      resources: ["*"]
+  validations:
+  # CEL has no recursion, so each level has its own loop.
+  - expression: |-
+      object.metadata.?managedFields.orValue([]).map(entry, entry.?fieldsV1.orValue({})).all(level0,
+        level0.map(key, level0[key]).all(level1,
+        level1.map(key, level1[key]).all(level2,
+        level2.map(key, level2[key]).all(level3,
+        level3.map(key, level3[key]).all(level4,
+        level4.map(key, level4[key]).all(level5,
+        level5.map(key, level5[key]).all(level6,
+        level6.map(key, level6[key]).all(level7,
+        level7.map(key, level7[key]).all(level8,
+        level8.map(key, level8[key]).all(level9,
+        level9.map(key, level9[key]).all(level10,
+        level10.map(key, level10[key]).all(level11,
+        level11.map(key, level11[key]).all(level12,
+        size(level12) == 0)))))))))))))
+    reason: Invalid
+    message: metadata.managedFields has more than 12 levels; leave this field to the API server
+---
+# Source: opamp-operator/templates/admission-policy.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
@@ -5695,4 +5734,17 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
 spec:
   policyName: opamp-operator-secrets
+  validationActions: [Deny]
+---
+# Source: opamp-operator/templates/admission-policy.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: opamp-operator-managed-fields
+  labels:
+    app.kubernetes.io/name: opamp-operator
+    app.kubernetes.io/instance: "opamp-operator"
+    app.kubernetes.io/version: "0.1.0"
+spec:
+  policyName: opamp-operator-managed-fields
   validationActions: [Deny]

@@ -1,4 +1,4 @@
-//! Who may approve, deny and revoke agents: the policy and the roles in `config/` on a real API server.
+//! The admission policies and the roles in `config/` on a real API server: above all, who may approve, deny and revoke.
 
 use std::time::Duration;
 
@@ -195,4 +195,32 @@ async fn a_namespace_with_a_denied_agent_can_be_deleted() {
     let cluster = Cluster::with_roles("cluster-wide.yaml").await;
     cluster.create(APPROVER, 1, Some("Denied"), &[]).expect("an approver may deny");
     cluster.0.kubectl(&["delete", "namespace", "telemetry", "--timeout=60s"], "");
+}
+
+/// A merge patch that sets managed fields with this number of levels.
+fn managed_fields(levels: usize) -> String {
+    let fields = format!("{}{{}}{}", r#"{"f:a":"#.repeat(levels), "}".repeat(levels));
+    let entry =
+        r#""manager": "a", "operation": "Update", "apiVersion": "opamp.dev/v1alpha1", "fieldsType": "FieldsV1""#;
+    format!(r#"{{"metadata": {{"managedFields": [{{{entry}, "fieldsV1": {fields}}}]}}}}"#)
+}
+
+#[tokio::test]
+async fn deep_managed_fields_are_refused_before_they_break_all_lists() {
+    let cluster = Cluster::with_roles("cluster-wide.yaml").await;
+    cluster.create(EDITOR, 1, None, &[]).expect("an editor may create it");
+    wait_for("the policy holds", Duration::from_secs(30), async || {
+        let tried = cluster.patch(EDITOR, 1, &managed_fields(13));
+        if tried.is_err_and(|refusal| refusal.contains("12 levels")) { Ok(()) } else { Err("not yet".to_owned()) }
+    })
+    .await;
+
+    cluster.patch(EDITOR, 1, &managed_fields(12)).expect("the limit is 12");
+    // Go's JSON encoder permits 10,000 levels. The object adds four to those of the fields, and a list two more.
+    cluster.patch(EDITOR, 1, &managed_fields(9_995)).expect_err("the policy refuses it");
+    cluster.patch_status(EDITOR, 1, &managed_fields(9_995)).expect("the API server ignores the metadata");
+    cluster.0.kubectl(&["get", "agents", "--all-namespaces", "--output=name"], "");
+    cluster
+        .0
+        .kubectl(&["apply", "--server-side", "-n", "telemetry", "-f", &format!("{ROOT}/config/quickstart.yaml")], "");
 }

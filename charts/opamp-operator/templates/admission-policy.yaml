@@ -90,4 +90,39 @@ metadata:
 spec:
   policyName: {{ $name }}-secrets
   validationActions: [Deny]
+---
+# The API server stores an object with 9,995 levels of managedFields, but then fails each list that
+# contains it, so no replica could start. The schemas of opamp.dev need fewer than 10 levels.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $name }}-managed-fields
+  labels: {{- include "opamp-operator.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+    - apiGroups: [opamp.dev]
+      apiVersions: ["*"]
+      operations: [CREATE, UPDATE]
+      resources: ["*"]
+  validations:
+  # CEL has no recursion, so each level has its own loop.
+  - expression: |-
+      object.metadata.?managedFields.orValue([]).map(entry, entry.?fieldsV1.orValue({})).all(level0,
+      {{- range $level := until 12 }}
+        level{{ $level }}.map(key, level{{ $level }}[key]).all(level{{ add1 $level }},
+      {{- end }}
+        size(level12) == 0{{ repeat 13 ")" }}
+    reason: Invalid
+    message: metadata.managedFields has more than 12 levels; leave this field to the API server
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $name }}-managed-fields
+  labels: {{- include "opamp-operator.labels" . | nindent 4 }}
+spec:
+  policyName: {{ $name }}-managed-fields
+  validationActions: [Deny]
 {{- end }}
