@@ -79,7 +79,7 @@ pub(super) fn certificate_settings(fleet: &FleetEntry) -> Option<&CertificateSet
     issues.then_some(&fleet.enrollment.certificates)
 }
 
-fn is_loaded(fleet: &FleetEntry) -> bool {
+pub(super) fn is_loaded(fleet: &FleetEntry) -> bool {
     !matches!(fleet.offering, Offering::NotLoaded)
 }
 

@@ -9,7 +9,7 @@ use opamp_operator_core::{
     fleets::{FleetEntry, FleetSnapshot},
 };
 
-use super::observe::{NamespacedAgent, ObservedCertificates, certificate_settings};
+use super::observe::{NamespacedAgent, ObservedCertificates, certificate_settings, is_loaded};
 use crate::{
     certificates::{
         certificate_secret::{AgentCertificate, CertificateHolder, KeyOrigin, StoredCertificate, best_certificate},
@@ -177,22 +177,26 @@ impl CertificatePlanner<'_> {
         self.is_due(validity.renewal_time(&secret.agent, bundle).max(useful_from))
     }
 
-    /// Returns when the operator stops waiting for a CSR. `None` if the agent has its own key or cannot receive one.
+    /// Returns when the operator stops waiting for a CSR. `None` if the agent has its own key, or cannot receive one yet.
     fn csr_deadline(
         &self,
         agent: &AgentSummary,
         secrets: &[Arc<AgentCertificate>],
         fleet: &FleetEntry,
     ) -> Option<Timestamp> {
-        let can_receive_key =
-            agent.accepts_connection_settings() && agent.is_connected() && has_issuing_revision(agent, fleet);
+        let can_receive_key = agent.accepts_connection_settings() && agent.is_connected() && is_loaded(fleet);
         let has_own_key = secrets.iter().any(|secret| secret.origin == KeyOrigin::Agent);
         if has_own_key || !can_receive_key {
             return None;
         }
+        // Until the rollout reaches the agent, its replica stores none of its CSRs.
+        let revision = agent.revision.as_ref()?;
+        if issues_no_certificates(&revision.hash, fleet) {
+            return None;
+        }
         let agent_since = agent.connected.as_ref().map(|connected| connected.since).max(agent.accepted_since)?;
         // After a crash, the status still says "connected", but the agent needs time to return and repeat its CSR.
-        let since = agent_since.max(self.leader_since);
+        let since = agent_since.max(revision.undisturbed_since).max(self.leader_since);
         Some(saturating_add(since, CSR_TIMEOUT))
     }
 
@@ -234,12 +238,11 @@ fn expiry(secret: &AgentCertificate) -> Option<Timestamp> {
     Some(saturating_add(refusal.refused_at, REFUSAL_RETENTION))
 }
 
-/// Returns whether the agent's own revision issues certificates. Until a rollout reaches the agent, its replica stores
-/// none of its CSRs.
-fn has_issuing_revision(agent: &AgentSummary, fleet: &FleetEntry) -> bool {
-    let Some(assigned) = &agent.revision else { return false };
-    let revision = fleet.revisions().find(|revision| revision.hash().short() == *assigned.hash);
-    revision.and_then(|revision| revision.settings()).is_some_and(|settings| settings.issues_certificates())
+/// Returns whether the revision with this short hash is known to issue no certificates. The leader may not have loaded
+/// it yet, and loading it triggers no plan.
+fn issues_no_certificates(hash: &str, fleet: &FleetEntry) -> bool {
+    let Some(revision) = fleet.revisions().find(|revision| revision.hash().short() == hash) else { return false };
+    revision.settings().is_none_or(|settings| !settings.issues_certificates())
 }
 
 fn is_of_current_fleet(secret: &AgentCertificate, agent: &AgentSummary) -> bool {

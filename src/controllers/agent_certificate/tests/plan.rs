@@ -85,7 +85,7 @@ fn new_leader_waits_30_seconds_for_a_csr_that_a_crash_may_have_lost() {
 }
 
 #[test]
-fn operator_generates_no_key_before_the_rollout_reaches_the_agent() {
+fn wait_for_a_csr_begins_when_the_rollout_reaches_the_agent() {
     let previous = Arc::clone(fleet(RevisionCertificate::None).revisions().next().unwrap());
     let previous_hash = previous.hash().short();
     let mut rolling = issuing();
@@ -98,8 +98,11 @@ fn operator_generates_no_key_before_the_rollout_reaches_the_agent() {
     let waiting =
         plan_with(&world, rolling.clone(), |agent| agent.revision.as_mut().unwrap().hash = previous_hash.into());
     assert_eq!(waiting.steps, []);
-    let reached = plan_with(&world, rolling, |_| ());
-    assert!(matches!(reached.steps[..], [CertificateStep::GenerateKey(..)]), "{reached:?}");
+    let reached =
+        plan_with(&world, rolling.clone(), |agent| agent.revision.as_mut().unwrap().undisturbed_since = at(-5));
+    assert_eq!((reached.steps, reached.look_again), (vec![], Some(at(25))));
+    let ahead = plan_with(&world, rolling, |agent| agent.revision.as_mut().unwrap().hash = "0123456789".into());
+    assert!(matches!(ahead.steps[..], [CertificateStep::GenerateKey(..)]), "{ahead:?}");
 }
 
 #[test]
