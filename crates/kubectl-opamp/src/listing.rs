@@ -59,6 +59,7 @@ pub(crate) struct Item<K> {
 
 impl<'de, K: DeserializeOwned + Resource> Deserialize<'de> for Item<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // In a watch event, this needs `type` before `object`. The API server sends them in that order.
         let json = Box::<RawValue>::deserialize(deserializer)?;
         let Header { kind, metadata } = serde_json::from_str(json.get()).map_err(serde::de::Error::custom)?;
         let Identity { namespace, name, resource_version } = metadata;
@@ -97,7 +98,7 @@ fn decode<K: DeserializeOwned + Resource>(json: &RawValue) -> serde_json::Result
     let managed_fields = metadata.remove("managedFields");
     let metadata = to_raw_value(&metadata)?;
     fields.insert("metadata".into(), &metadata);
-    // An error from a `Value` has no position, which would be one in a text that the user never sees.
+    // Decode through a `Value`, so that errors have no line and column.
     let value: Value = serde_json::to_value(&fields)?;
     let mut object: K = serde_json::from_value(value)?;
     object.meta_mut().managed_fields = managed_fields.and_then(decode_field_sets);
@@ -111,9 +112,10 @@ fn decode_field_sets(managed_fields: &RawValue) -> Option<Vec<ManagedFieldsEntry
     struct Entry {
         fields_v1: Option<FieldsV1>,
     }
-    let entries: Vec<Entry> = serde_json::from_str(managed_fields.get()).ok()?;
+    let entries: Vec<&RawValue> = serde_json::from_str(managed_fields.get()).ok()?;
+    let readable = entries.iter().filter_map(|entry| serde_json::from_str(entry.get()).ok());
     let complete = |Entry { fields_v1 }| ManagedFieldsEntry { fields_v1, ..ManagedFieldsEntry::default() };
-    Some(entries.into_iter().map(complete).collect())
+    Some(readable.map(complete).collect())
 }
 
 impl<K: Resource> Resource for Item<K> {
@@ -237,11 +239,13 @@ mod tests {
         // serde_json decodes 128 levels.
         let fields = (0..200).fold(json!({}), |inner, _| json!({"f:a": inner}));
         let mut deep = named("deep");
-        deep["metadata"]["managedFields"] = json!([{"fieldsV1": fields}]);
+        deep["metadata"]["managedFields"] = json!([{"fieldsV1": fields}, {"fieldsV1": {"f:spec": {}}}]);
         server.put(FLEETS, deep);
 
         assert_eq!(names(&changes.next().await.unwrap().unwrap()), ["deep", "edge"]);
-        assert_eq!(names(&list_with_skipped(&api, "").await.unwrap()), ["deep", "edge"]);
+        let found = list_with_skipped(&api, "").await.unwrap();
+        assert_eq!(names(&found), ["deep", "edge"]);
+        assert_eq!(found.objects[0].managed_fields().len(), 1, "the other manager stays");
     }
 
     #[tokio::test]

@@ -65,10 +65,9 @@ async fn resources(namespace: &str, cluster: &Cluster<'_>) -> Result<Vec<Value>>
     for names in crds::all().into_iter().map(|it| it.spec.names).filter(|names| names.kind != Agent::kind(&())) {
         let resource = ApiResource { kind: names.kind, plural: names.plural, ..ApiResource::erase::<AgentFleet>(&()) };
         let api = Api::<DynamicObject>::namespaced_with(cluster.client.clone(), namespace, &resource);
-        let mut listed =
-            list_with_skipped(&api, "").await.with_context(|| format!("cannot list {}", resource.plural))?;
+        let listed = list_with_skipped(&api, "").await.with_context(|| format!("cannot list {}", resource.plural))?;
         // Without it, the plan would take the object in the files for a new one.
-        if let Some(object) = listed.skipped.pop() {
+        if let Some(object) = listed.skipped.into_iter().next() {
             bail!(object);
         }
         objects.extend(listed.objects.iter().map(|object| json!(object)));

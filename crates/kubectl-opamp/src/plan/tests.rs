@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use clap::Parser as _;
+use fake_api_server::ApiServer;
+use opamp_operator_api::crds;
 use opamp_operator_core::revisions::{references::SourceKind, revision::Revision};
 use serde_json::{Value, from_value, json};
 
 use super::{overlay::StoredNamespace, *};
-use crate::tests::assert_contains;
+use crate::{PluginArguments, tests::assert_contains};
 
 const TIME: &str = "2027-01-01T00:00:00Z";
 const OLD: &str = "exporters: {otlp: {endpoint: 'old:4317'}}";
@@ -279,4 +282,20 @@ fn agents_cannot_inject_markup_or_commands() {
         ["```text", "```"]
     );
     assert!(markdown.starts_with("### Plan: 1 fleet affected, 1 would fail\n"), "{markdown}");
+}
+
+#[tokio::test]
+async fn plan_fails_and_names_a_stored_fleet_that_it_cannot_decode() {
+    let late = json!("9999-12-31T23:59:59Z");
+    let files =
+        BTreeMap::from([("edge.json".into(), fleet("edge").to_string()), ("base.json".into(), base(OLD).to_string())]);
+    let arguments = PluginArguments::parse_from(["kubectl-opamp", "status"]);
+    for (path, value) in [("metadata deletionTimestamp", late), ("spec remoteConfigs", json!("not a list"))] {
+        let server = ApiServer::with_kinds(crds::all());
+        let held = with(fleet("edge"), "metadata finalizers", json!(["example.com/hold"]));
+        server.put("agentfleets", with(held, path, value));
+
+        let error = plan(&files, &Cluster::new(server.client(), &arguments.cluster)).await.err().expect(path);
+        assert_contains(&error, &["AgentFleet edge -n shops cannot be decoded"]);
+    }
 }
