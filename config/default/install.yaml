@@ -5708,7 +5708,7 @@ spec:
         level11.map(key, level11[key]).all(level12,
         size(level12) == 0)))))))))))))
     reason: Invalid
-    message: metadata.managedFields has more than 12 levels; leave this field to the API server
+    message: metadata.managedFields has more than 12 levels; set it to [{}] to reset it
 ---
 # Source: opamp-operator/templates/admission-policy.yaml
 apiVersion: admissionregistration.k8s.io/v1

@@ -217,7 +217,8 @@ async fn deep_managed_fields_are_refused_before_they_break_all_lists() {
 
     cluster.patch(EDITOR, 1, &managed_fields(12)).expect("the limit is 12");
     // Go's JSON encoder permits 10,000 levels. The object adds four to those of the fields, and a list two more.
-    cluster.patch(EDITOR, 1, &managed_fields(9_995)).expect_err("the policy refuses it");
+    let refusal = cluster.patch(EDITOR, 1, &managed_fields(9_995)).expect_err("the policy refuses it");
+    assert!(refusal.contains("12 levels"), "{refusal}");
     cluster.patch_status(EDITOR, 1, &managed_fields(9_995)).expect("the API server ignores the metadata");
     cluster.0.kubectl(&["get", "agents", "--all-namespaces", "--output=name"], "");
     cluster

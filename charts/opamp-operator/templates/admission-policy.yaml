@@ -115,7 +115,7 @@ spec:
       {{- end }}
         size(level12) == 0{{ repeat 13 ")" }}
     reason: Invalid
-    message: metadata.managedFields has more than 12 levels; leave this field to the API server
+    message: metadata.managedFields has more than 12 levels; set it to [{}] to reset it
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
