@@ -192,7 +192,7 @@ end_to_end = clients=$$(tests/e2e/clients.sh) && eval "$$clients" && $(RAISE_FIL
 BROWSER_TESTS := ui::
 
 .PHONY: e2e
-e2e: controlplane dist plugin ## Run end-to-end tests with real agents, about 12 minutes (TEST=name: only these tests)
+e2e: controlplane dist plugin ## Run end-to-end tests with real agents, 12 to 14 minutes (TEST=name: only these tests)
 	tests/controlplane/certmanager.sh > /dev/null
 	$(call end_to_end,--skip $(BROWSER_TESTS) $(TEST))
 

@@ -106,7 +106,7 @@ rbac:
   podEventNamespaces: []
   # Extend the roles view, edit and admin, and create a role for users who approve agents.
   userRoles: true
-# Only users with the verb `approve` may approve, deny and revoke agents, and no tenant can make the lists of opamp.dev fail.
+# Only users with the verb `approve` may approve, deny and revoke agents. Also refuses very deep `managedFields`.
 admissionPolicy:
   enabled: true
 
