@@ -188,6 +188,7 @@ integration: controlplane ## Run tests with a real API server (OPAMP_TEST_KUBECO
 end_to_end = clients=$$(tests/e2e/clients.sh) && eval "$$clients" && $(RAISE_FILE_LIMIT) && \
   OPAMP_OPERATOR_BIN='$(OPERATOR)' cargo test --locked --workspace --test e2e -- --nocapture --test-threads 200 $(1)
 BROWSER_TESTS := ui::
+PAGE_BENCHMARK := ui::page_for_10000_agents
 
 .PHONY: e2e
 e2e: controlplane dist plugin ## Run end-to-end tests with real agents, 12 to 14 minutes (TEST=name: only these tests)
@@ -196,13 +197,17 @@ e2e: controlplane dist plugin ## Run end-to-end tests with real agents, 12 to 14
 
 .PHONY: browser
 browser: controlplane dist ## Run the end-to-end tests of the live page; needs Chromium
-	$(call end_to_end,$(BROWSER_TESTS))
+	$(call end_to_end,--skip $(PAGE_BENCHMARK) $(BROWSER_TESTS))
 
 .PHONY: bench
 bench: controlplane dist ## Measure CPU and memory per agent, beside opamp-go's server; needs two idle cores for five minutes (ROWS=word: only these rows)
 	cargo build --locked --release -p opamp-bench
 	go -C tests/e2e/agents build -trimpath -o '$(abspath $(TARGET_DIR)/release)/opamp-go-server' ./server
 	ROWS='$(ROWS)' OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(TARGET_DIR)/release)/' tests/bench/run.sh
+
+.PHONY: bench-page
+bench-page: controlplane dist ## Measure size, time and CPU of the live page for 10,000 agents; needs Chromium and two idle cores for four minutes
+	$(call end_to_end,$(PAGE_BENCHMARK))
 
 .PHONY: deny
 deny: ## Check licences, sources and advisories of dependencies (needs cargo-deny)

@@ -106,6 +106,26 @@ fn line_separates_the_agents_that_are_offered_the_update() {
     }
 }
 
+#[test]
+fn first_view_has_less_than_100_kilobytes_at_scale() {
+    let files = [
+        include_str!("assets/index.html"),
+        include_str!("assets/ui.css"),
+        include_str!("assets/ui.js"),
+        include_str!("assets/idiomorph.min.js"),
+    ];
+    let mixed = |number| match number % 3 {
+        0 => applied(number),
+        1 => agent(number, NEW, &format!("ConfigApplied False Failed {}", "long error ".repeat(90))),
+        _ => agent(number, NEW, "Connected False ConnectionClosed"),
+    };
+    let view = page(&overview(fleet("Progressing", "All"), (0..10_000).map(mixed)), "");
+
+    assert!(view.contains("10,000"), "{view}");
+    let size = view.len() + files.concat().len();
+    assert!(size < 100_000, "{size}");
+}
+
 fn groups(overview: &Overview) -> Vec<(&str, usize)> {
     overview.fleets[0].failures().into_iter().map(|([error, _], cells)| (error, cells.len())).collect()
 }

@@ -137,6 +137,7 @@ async fn measure(operator: &mut Operator, page: SocketAddr) {
     assert!(size < 100_000 && time < Duration::from_millis(200) && percent < 5.0);
 }
 
+/// A benchmark, which only `make bench-page` runs: its times need an idle machine.
 #[tokio::test(flavor = "multi_thread")]
 async fn page_for_10000_agents_is_small_and_cheap() {
     let scenario = Scenario::begin_alone("telemetry", Load::Measuring).await;
