@@ -341,6 +341,18 @@ async fn certificate_capability_does_not_change_while_no_fleet_matches() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn idle_agent_learns_at_once_that_its_fleet_now_issues_certificates() {
+    let replica = Replica::alone(vec![edge(RevisionCertificate::None, "Bearer token-canary")]);
+    let (socket, mut agent) = (by_token(&replica), able());
+    assert_eq!(socket.send_one(&agent.report()).capabilities & SERVED, 0);
+    replica.settled().await;
+
+    replica.publish(vec![issuing()]);
+    let announced: Vec<_> = socket.due().iter().map(|message| message.capabilities & SERVED).collect();
+    assert_eq!(announced, [SERVED]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn server_accepts_certificate_requests_immediately_after_a_restart() {
     let (leader, replica) = (Leader::new(), Replica::alone(vec![issuing()]));
     leader.trusted_by(&replica);

@@ -41,7 +41,7 @@ impl Session {
 
     /// Sends one-time messages, due offers and report requests to an agent on a WebSocket. An agent that polls gets them
     /// in its next replies instead (WS-06, HTTP-02, CFG-03). All offers go into one message, because clients handle each
-    /// part separately.
+    /// part separately. If the server now accepts certificate requests, it says so, also without an offer (CSR-12).
     pub fn push(&mut self, offer: &Offer, now: Now) -> Effects {
         let mut effects = Effects::default();
         let Some(channel @ Channel::WebSocket(_)) = self.channel() else { return effects };
@@ -53,7 +53,10 @@ impl Session {
         }
         let offers = self.due_offers(PerKind::from_fn(|_| OfferTrigger::Push), offer, now, &mut effects);
         let flags = if self.full_state_request.is_due() { self.due_report_flags(now) } else { 0 };
-        if offers.0.iter().any(Option::is_some) || flags != 0 {
+        // An agent may wait for this capability before it sends a request, and no offer is due until it does.
+        let begins_to_serve_requests = self.announced_requests == Some(CertificateRequests::NotServed)
+            && offer.certificate_requests == CertificateRequests::Served;
+        if offers.0.iter().any(Option::is_some) || flags != 0 || begins_to_serve_requests {
             let capabilities = match self.announced_requests {
                 Some(_) => self.due_capabilities(offer.certificate_requests),
                 None if self.last_reply.is_exclusive => server_capabilities(offer.certificate_requests),

@@ -127,6 +127,17 @@ fn server_announces_changes_of_certificate_request_support() {
 }
 
 #[test]
+fn server_pushes_its_new_support_for_certificate_requests_once() {
+    // CSR-12, AMB-05
+    let mut harness = SessionHarness::known(socket(1));
+    harness.offer.certificate_requests = CertificateRequests::Served;
+
+    let announced: Vec<_> = harness.pushes().iter().map(|(_, message)| message.capabilities).collect();
+    assert_eq!(announced, [CAN_CERTIFY]);
+    assert_eq!(harness.pushes(), []);
+}
+
+#[test]
 fn rejected_certificate_request_gets_an_error_but_its_message_is_processed() {
     // CSR-07, AMB-29, ERR-02
     for channel in [socket(1), HTTP] {
