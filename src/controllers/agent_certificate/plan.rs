@@ -191,7 +191,8 @@ impl CertificatePlanner<'_> {
         }
         // Until the rollout reaches the agent, its replica stores none of its CSRs.
         let revision = agent.revision.as_ref()?;
-        if issues_no_certificates(&revision.hash, fleet) {
+        let is_of_previous_fleet = *revision.fleet_uid != *fleet.uid;
+        if is_of_previous_fleet || issues_no_certificates(&revision.hash, fleet) {
             return None;
         }
         let agent_since = agent.connected.as_ref().map(|connected| connected.since).max(agent.accepted_since)?;

@@ -106,6 +106,14 @@ fn wait_for_a_csr_begins_when_the_rollout_reaches_the_agent() {
 }
 
 #[test]
+fn revision_of_a_previous_fleet_does_not_begin_the_wait_for_a_csr() {
+    let plan = plan_with(&world(Eligibility::Admitted), issuing(), |agent| {
+        agent.revision.as_mut().unwrap().fleet_uid = "previous-fleet-uid".into();
+    });
+    assert_eq!(plan.steps, []);
+}
+
+#[test]
 fn operator_generates_no_key_for_agents_that_cannot_use_it() {
     let (mut admitted, pending) = (world(Eligibility::Admitted), world(Eligibility::PendingApproval));
     for (case, plan) in [
