@@ -12,7 +12,7 @@ use opamp::messages::{
 };
 use opamp_operator_api::{
     ObjectKey,
-    enrollment::{Approval, CertificateIssuer},
+    enrollment::{Approval, CertificateIssuer, EnrollmentMethod},
 };
 use opamp_operator_core::{fleets::FleetEntry, revisions::connection_settings::RevisionCertificate};
 use rcgen::KeyPair;
@@ -349,6 +349,26 @@ async fn idle_agent_learns_at_once_that_its_fleet_now_issues_certificates() {
 
     replica.publish(vec![issuing()]);
     let announced: Vec<_> = socket.due().iter().map(|message| message.capabilities & SERVED).collect();
+    assert_eq!(announced, [SERVED]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_agent_is_woken_when_its_object_moves_to_a_fleet_that_issues_certificates() {
+    // Both fleets offer the same configuration, so only the capability changes.
+    let mut other = issuing();
+    other.enrollment.methods = Some(vec![EnrollmentMethod::Anonymous]);
+    let replica = Replica::alone(vec![fleet("first", "edge").giving("first"), other]);
+    let (socket, mut agent) = (replica.open(), able());
+    agent.join(&socket);
+    replica.settled().await;
+    socket.pushed();
+
+    let name = agent.uid.to_string();
+    let status = replica.server.object("first", &name).expect("the object")["status"].clone();
+    replica.server.put("telemetry", &name, &json!({"opamp.dev/fleet": "edge"}), &status);
+    replica.server.delete("first", &name);
+    replica.settled().await;
+    let announced: Vec<_> = socket.pushed().iter().map(|message| message.capabilities & SERVED).collect();
     assert_eq!(announced, [SERVED]);
 }
 

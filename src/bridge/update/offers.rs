@@ -132,6 +132,7 @@ impl AgentUpdate<'_> {
             (Some(_), None) | (None, Some(_)) => false,
         };
         if let Some(certificate_requests) = desired.certificate_requests() {
+            self.needs_push |= self.state.certificate_requests != certificate_requests;
             self.state.certificate_requests = certificate_requests;
         }
         self.state.connection_settings = next.map(Box::new);
