@@ -28,7 +28,7 @@ check: fmt clippy unit ## Check format and lints, and run the unit tests: the lo
 # Many tests measure time. So everything is compiled first, and then one group of tests runs at a time, the fastest first.
 .PHONY: test
 test: tools fmt ## Run all checks and tests that need no root and no system packages
-	@$(call stage,Fetching and compiling; the first run takes long,$(SIDE_BY_SIDE) programs dist untimed-checks agents chart)
+	@$(call stage,Fetching and compiling; the first run takes long,$(SIDE_BY_SIDE) programs dist untimed-checks chart)
 	@$(call stage,Unit tests,unit)
 	@$(call stage,Tests with a real API server,integration)
 	@$(call stage,Tests with real agents,e2e)
@@ -45,7 +45,7 @@ stage = echo "== $$(date +%T) $(1)" && $(MAKE) $(2)
 # With a number of jobs, cargo would also keep to that number. Several progress bars would overwrite each other.
 SIDE_BY_SIDE := --jobs CARGO_TERM_PROGRESS_WHEN=never
 
-# Compiles the tests, and runs cargo's checks that measure no time. They share one target folder, so one runs at a time.
+# Compiles the tests, and runs the checks that measure no time. They share one target folder, so one runs at a time.
 .PHONY: untimed-checks
 untimed-checks:
 	@$(MAKE) clippy
@@ -55,6 +55,7 @@ untimed-checks:
 	@$(MAKE) generated
 	@$(MAKE) doctests
 	@$(MAKE) package-files
+	@$(MAKE) agents
 
 .PHONY: tools
 tools: ## List what this machine lacks for `make test`, and how to get it
