@@ -1,6 +1,6 @@
 //! The live page in a real browser. `node/browser.js` has the steps of the user. Screenshots stay in `target/tmp/ui`.
 //!
-//! These tests need Chromium, so `make e2e` leaves this module to `make browser`.
+//! These tests need Chromium, so `make e2e` leaves this module to `make browser` and `make bench-page`.
 
 use std::{
     net::SocketAddr,
