@@ -46,11 +46,12 @@ stage = echo "== $$(date +%T) $(1)" && $(MAKE) $(2)
 SIDE_BY_SIDE := --jobs CARGO_TERM_PROGRESS_WHEN=never
 
 # Compiles the tests, and runs the checks that measure no time. They share one target folder, so one runs at a time.
+# `nice` gives `dist` a whole core. Otherwise it ends last, and the other core is idle for minutes.
 .PHONY: untimed-checks
 untimed-checks:
-	@$(MAKE) clippy
-	@$(MAKE) doc
-	cargo test --locked --workspace --no-run
+	@nice $(MAKE) clippy
+	@nice $(MAKE) doc
+	nice cargo test --locked --workspace --no-run
 	@$(MAKE) plugin
 	@$(MAKE) generated
 	@$(MAKE) doctests
