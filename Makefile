@@ -26,10 +26,11 @@ check: UNIT_FILTER := --skip _at_scale
 check: fmt clippy unit ## Check format and lints, and run the unit tests: the loop while you work
 
 # Many tests measure time. So everything is compiled first, and then one group of tests runs at a time, the fastest first.
+# The unit tests have no tight limits on time, so `.ci/run` sets BESIDE_UNIT_TESTS to `test-system`, which mostly waits for pods.
 .PHONY: test
 test: tools fmt ## Run all checks and tests that need no root and no system packages
 	@$(call stage,Fetching and compiling; the first run takes long,$(SIDE_BY_SIDE) programs dist untimed-checks chart)
-	@$(call stage,Unit tests,unit)
+	@$(call stage,Unit tests,$(SIDE_BY_SIDE) unit $(BESIDE_UNIT_TESTS))
 	@$(call stage,Tests with a real API server,integration)
 	@$(call stage,Tests with real agents,e2e)
 	@echo '== make test has passed'
