@@ -6,7 +6,7 @@ use futures::{StreamExt, TryStreamExt};
 use kube::{
     Api, Client,
     api::{DynamicObject, ListParams, WatchEvent, WatchParams},
-    discovery::{ApiGroup, Discovery, verbs},
+    discovery::{ApiGroup, Discovery, Scope, verbs},
 };
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -90,15 +90,18 @@ pub async fn everything_but_leases(scenario: &Scenario) -> BTreeMap<String, Stri
     let discovery = Discovery::new(scenario.client.clone()).run().await.expect("the API server tells its kinds");
     let mut versions = BTreeMap::new();
     for (resource, capabilities) in discovery.groups().flat_map(ApiGroup::recommended_resources) {
-        if resource.kind == "Lease" || !capabilities.supports_operation(verbs::LIST) {
+        let is_listable = capabilities.scope == Scope::Namespaced && capabilities.supports_operation(verbs::LIST);
+        if resource.kind == "Lease" || !is_listable {
             continue;
         }
-        let api: Api<DynamicObject> = Api::all_with(scenario.client.clone(), &resource);
-        let Ok(listed) = api.list_metadata(&ListParams::default()).await else { continue }; // gone since, or not listable
-        for object in listed.items {
-            let namespace = object.metadata.namespace.unwrap_or_default();
-            // Other tests may run meanwhile.
-            if namespace == scenario.namespace || namespace == scenario.system {
+        // Other tests run meanwhile, and some store objects that break each list of all namespaces.
+        for namespace in [&scenario.namespace, &scenario.system] {
+            let api: Api<DynamicObject> = Api::namespaced_with(scenario.client.clone(), namespace, &resource);
+            let listed = match api.list_metadata(&ListParams::default()).await {
+                Err(kube::Error::Api(status)) if status.code == 404 => continue, // its CRD is gone since
+                listed => listed.expect("the API server lists the kind"),
+            };
+            for object in listed.items {
                 let name = object.metadata.name.unwrap_or_default();
                 let version = object.metadata.resource_version.unwrap_or_default();
                 versions.insert(format!("{} {namespace}/{name}", resource.kind), version);
