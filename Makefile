@@ -203,10 +203,11 @@ browser: controlplane dist ## Run the end-to-end tests of the live page; needs C
 	$(call end_to_end,--skip $(PAGE_BENCHMARK) $(BROWSER_TESTS))
 
 .PHONY: bench
-bench: controlplane dist ## Measure CPU and memory per agent, beside opamp-go's server; needs two idle cores for five minutes (ROWS=word: only these rows)
+bench: controlplane dist ## Measure CPU and memory per agent, and fleets of up to 100,000; needs two idle cores for 30 minutes (ROWS=word: only these rows)
 	cargo build --locked --release -p opamp-bench
 	go -C tests/e2e/agents build -trimpath -o '$(abspath $(TARGET_DIR)/release)/opamp-go-server' ./server
 	ROWS='$(ROWS)' OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(TARGET_DIR)/release)/' tests/bench/run.sh
+	ROWS='$(ROWS)' OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(TARGET_DIR)/release)/' tests/bench/fleet.sh
 
 .PHONY: bench-page
 bench-page: controlplane dist ## Measure size, time and CPU of the live page for 10,000 agents; needs Chromium and two idle cores for four minutes

@@ -1,0 +1,265 @@
+//! Takes one fleet through its life, and compares its status with what its agents have done. Prints one figure per line.
+//!
+//! It starts the replicas itself, because it kills them. `fleet.sh` provides the API server.
+
+mod agents;
+mod cluster;
+mod replicas;
+
+use std::{cell::RefCell, fs::File, path::PathBuf, rc::Rc, sync::Arc, time::Duration};
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Parser;
+use opamp_operator_api::{agent_fleet::AgentFleetStatus, rollout::RolloutPhase};
+use rustls::{ClientConfig, RootCertStore};
+use rustls_pki_types::{CertificateDer, pem::PemObject as _};
+use serde_json::json;
+use tokio::{
+    task::{LocalSet, spawn_local},
+    time::{Instant, sleep},
+};
+use tokio_rustls::TlsConnector;
+
+use self::{
+    agents::{Gateway, HEARTBEAT_INTERVAL, REFUSED_VERSION, Truth},
+    cluster::{Cluster, SOAK},
+    replicas::{Replica, ReplicaCommand},
+};
+
+/// The resolution of all figures.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+#[derive(Parser)]
+struct Arguments {
+    /// The operator's binary.
+    #[arg(long)]
+    operator: PathBuf,
+    /// The file for the log of all replicas.
+    #[arg(long)]
+    log: PathBuf,
+    #[arg(long, value_parser = clap::value_parser!(u16).range(2..))]
+    replicas: u16,
+    #[arg(long)]
+    agents: usize,
+    /// Agents on one TLS connection.
+    #[arg(long)]
+    per_connection: usize,
+    /// Further flags of the replicas.
+    #[arg(last = true)]
+    flags: Vec<String>,
+}
+
+struct Benchmark {
+    cluster: Cluster,
+    command: ReplicaCommand,
+    replicas: Vec<Replica>,
+    truth: Rc<RefCell<Truth>>,
+    /// In MiB, including the replicas that have been killed.
+    peak_memory: u64,
+}
+
+async fn wait_until(what: &str, mut is_done: impl AsyncFnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    let start = Instant::now();
+    while !is_done().await? {
+        ensure!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
+        sleep(CHECK_INTERVAL).await;
+    }
+    Ok(())
+}
+
+fn print_seconds(name: &str, time: Duration) {
+    println!("{name}\t{:.1} s", time.as_secs_f64());
+}
+
+fn phase(status: &AgentFleetStatus) -> Option<RolloutPhase> {
+    status.rollout.as_ref().map(|rollout| rollout.phase)
+}
+
+impl Benchmark {
+    async fn start(arguments: &Arguments) -> anyhow::Result<Self> {
+        let (program, flags) = (arguments.operator.clone(), arguments.flags.clone());
+        let command = ReplicaCommand { program, flags, log: File::create(&arguments.log)? };
+        let replicas = (0..arguments.replicas).map(|number| command.start(number)).collect::<Result<_, _>>()?;
+        let truth = Rc::new(RefCell::new(Truth { total: arguments.agents, ..Truth::default() }));
+        let cluster = Cluster(kube::Client::try_default().await?);
+        let benchmark = Self { cluster, command, replicas, truth, peak_memory: 0 };
+        benchmark.cluster.roll_out("first", &[json!("100%")]).await?;
+        benchmark.wait_for_replicas().await?;
+        wait_until("the fleet has a revision", async || {
+            Ok(benchmark.cluster.status().await?.current_revision.is_some())
+        })
+        .await?;
+        Ok(benchmark)
+    }
+
+    async fn wait_for_replicas(&self) -> anyhow::Result<()> {
+        for replica in &self.replicas {
+            wait_until("all replicas are ready", async || Ok(replica.is_ready().await)).await?;
+        }
+        Ok(())
+    }
+
+    /// Connects all agents at once. The lag is the age of the oldest result that `upToDate` does not count yet.
+    async fn join(&self, arguments: &Arguments) -> anyhow::Result<()> {
+        let mut roots = RootCertStore::empty();
+        for certificate in CertificateDer::pem_slice_iter(self.cluster.ca().await?.as_bytes()) {
+            roots.add(certificate?)?;
+        }
+        let tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let tls = TlsConnector::from(Arc::new(tls));
+        let addresses: Rc<[_]> = self.replicas.iter().map(Replica::address).collect();
+        let start = Instant::now();
+        for (number, first) in (0..arguments.agents).step_by(arguments.per_connection).enumerate() {
+            let agents = first..arguments.agents.min(first + arguments.per_connection);
+            let gateway = Gateway::new(number, agents, Rc::clone(&self.truth));
+            spawn_local(gateway.run(Rc::clone(&addresses), tls.clone()));
+        }
+
+        let mut lag = Duration::ZERO;
+        wait_until("all agents are counted", async || {
+            let counted = usize::try_from(self.cluster.status().await?.agents.unwrap_or_default().up_to_date)?;
+            let truth = self.truth.borrow();
+            let oldest_missing = truth.applied.get("first").and_then(|applied| applied.get(counted));
+            lag = lag.max(oldest_missing.map(Instant::elapsed).unwrap_or_default());
+            Ok(counted == truth.total)
+        })
+        .await?;
+        print_seconds("all connect at once, until all are counted as up to date", start.elapsed());
+        print_seconds("meanwhile, the counters are behind the truth, at most", lag);
+        Ok(())
+    }
+
+    async fn change_health(&self) -> anyhow::Result<()> {
+        let mut lag = Duration::ZERO;
+        for _ in 0..4 {
+            let start = Instant::now();
+            self.truth.borrow().health_change.send_replace(());
+            sleep(CHECK_INTERVAL).await;
+            self.wait_for_true_counters().await?;
+            lag = lag.max(start.elapsed());
+        }
+        print_seconds("1 % change their health: the counters are behind the truth, at most", lag);
+        Ok(())
+    }
+
+    async fn idle(&self) -> anyhow::Result<()> {
+        // A write that waits for the result of an offer is not in the queue yet.
+        for _ in 0..2 {
+            for replica in &self.replicas {
+                let is_written = async || Ok(replica.has_sample("opamp_operator_agent_writes_waiting 0").await);
+                wait_until("all objects are written", is_written).await?;
+            }
+            sleep(SOAK).await;
+        }
+        let before = self.cluster.writes().await?;
+        sleep(HEARTBEAT_INTERVAL).await;
+        println!("writes in 30 idle seconds, except Leases\t{}", self.cluster.writes().await? - before);
+        Ok(())
+    }
+
+    async fn good_rollout(&self) -> anyhow::Result<()> {
+        let steps = [json!(1), json!("1%"), json!("10%"), json!("50%"), json!("100%")];
+        let leader = &self.replicas[self.find(Role::Leader).await?];
+        let before = self.cluster.status().await?.current_revision;
+        let (start, cpu_time) = (Instant::now(), leader.cpu_time()?);
+        self.cluster.roll_out("second", &steps).await?;
+        wait_until("the rollout is completed", async || {
+            let status = self.cluster.status().await?;
+            ensure!(
+                phase(&status) != Some(RolloutPhase::RolledBack),
+                "a good change has failed: {:?}",
+                status.failures
+            );
+            Ok(status.current_revision != before)
+        })
+        .await?;
+        let soaks = SOAK * u32::try_from(steps.len())?;
+        print_seconds("a good rollout, beyond the sum of its soaks", start.elapsed().saturating_sub(soaks));
+        print_seconds("the leader's CPU time for it", leader.cpu_time()?.saturating_sub(cpu_time));
+        Ok(())
+    }
+
+    /// Half of the agents get an update that they refuse. A replica has certainly stopped once it takes it back.
+    async fn refused_rollout(&self) -> anyhow::Result<()> {
+        self.cluster.roll_out(REFUSED_VERSION, &[json!(1), json!("50%"), json!("100%")]).await?;
+        wait_until("all replicas roll back", async || {
+            Ok(self.truth.borrow().first_rollback.len() == self.replicas.len())
+        })
+        .await?;
+        self.wait_for_true_counters().await?;
+        let truth = self.truth.borrow();
+        let first_refusal = truth.first_refusal.context("no agent has refused")?;
+        let end = truth.first_rollback.values().chain(&truth.last_refused_offer).max().context("no offer")?;
+        print_seconds("first refusal, until no replica offers the update", *end - first_refusal);
+        Ok(())
+    }
+
+    async fn kill(&mut self, role: Role) -> anyhow::Result<()> {
+        self.wait_for_replicas().await?;
+        let victim = self.find(role).await?;
+        self.note_memory()?;
+        self.truth.borrow_mut().complete_at = None;
+        self.command.kill_and_restart(&mut self.replicas[victim]).await?;
+        wait_until("all agents have returned", async || Ok(self.truth.borrow().complete_at.is_some())).await?;
+        self.wait_for_true_counters().await?;
+        let returned_at = self.truth.borrow().complete_at.context("agents are missing")?;
+        let name = match role {
+            Role::Leader => "the leader is killed: true counters after its agents have returned",
+            Role::Follower => "another replica is killed: the same",
+        };
+        print_seconds(name, returned_at.elapsed());
+        Ok(())
+    }
+
+    async fn wait_for_true_counters(&self) -> anyhow::Result<()> {
+        wait_until("the counters are true", async || {
+            let counts = self.cluster.status().await?.agents.unwrap_or_default();
+            let truth = self.truth.borrow();
+            let (total, unhealthy) = (i64::try_from(truth.total)?, i64::try_from(truth.unhealthy)?);
+            Ok([counts.matched, counts.connected, counts.up_to_date, counts.healthy + unhealthy] == [total; 4])
+        })
+        .await
+    }
+
+    async fn find(&self, role: Role) -> anyhow::Result<usize> {
+        for (position, replica) in self.replicas.iter().enumerate() {
+            if replica.has_sample("opamp_operator_leading 1").await == (role == Role::Leader) {
+                return Ok(position);
+            }
+        }
+        bail!("no replica is a {role:?}")
+    }
+
+    fn note_memory(&mut self) -> anyhow::Result<()> {
+        for replica in &self.replicas {
+            self.peak_memory = self.peak_memory.max(replica.peak_memory()?);
+        }
+        Ok(())
+    }
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Role {
+    Leader,
+    Follower,
+}
+
+async fn measure(arguments: &Arguments) -> anyhow::Result<()> {
+    let mut benchmark = Benchmark::start(arguments).await?;
+    benchmark.join(arguments).await?;
+    benchmark.idle().await?;
+    benchmark.change_health().await?;
+    benchmark.good_rollout().await?;
+    benchmark.refused_rollout().await?;
+    benchmark.kill(Role::Follower).await?;
+    benchmark.kill(Role::Leader).await?;
+    benchmark.note_memory()?;
+    println!("largest memory of a replica\t{} MiB", benchmark.peak_memory);
+    Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> anyhow::Result<()> {
+    LocalSet::new().run_until(measure(&Arguments::parse())).await
+}
