@@ -48,8 +48,8 @@ cp -r crds $chart/files/crds
   render -s templates/rbac-cert-manager.yaml --set rbac.certManager=true
 } > config/rbac/cert-manager.yaml
 {
-  header "The admission policies of the chart."
-  render -s templates/admission-policy.yaml
+  header "The admission policies of the chart, for an operator that manages all namespaces."
+  render -s templates/admission-policy.yaml --set watchAllNamespaces=true
 } > config/policy/access.yaml
 {
   header "kubectl -n argocd patch configmap argocd-cm --patch-file config/argocd/argocd-cm.yaml"

@@ -42,7 +42,7 @@ spec:
       jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
-    - description: The revision that the fleet offers to the agent.
+    - description: The revision with which the agent got its offer.
       jsonPath: .status.revision.hash
       name: Revision
       priority: 1
@@ -614,6 +614,13 @@ spec:
                   fleet. The `spec.retention` of this fleet still applies.
                 maxLength: 253
                 type: string
+              maxDelay:
+                description: |-
+                  How long a change of the agent may take to show here, such as `4m`.
+                  Present if its replica has more Agents than it may write at once.
+                  Failures come first. The status of the fleet is always up to date.
+                maxLength: 32
+                type: string
               observedGeneration:
                 default: -1
                 description: |-
@@ -671,8 +678,8 @@ spec:
                 properties:
                   error:
                     description: |-
-                      The shortened error that the agent reports. The condition
-                      `ConfigApplied` contains up to 1,000 bytes of it.
+                      The shortened error that the agent reports, unless `failed` contains it.
+                      The condition `ConfigApplied` contains up to 1,000 bytes of it.
                     maxLength: 4096
                     type: string
                   failed:
@@ -751,7 +758,10 @@ spec:
                 - requestedAt
                 type: object
               revision:
-                description: The fleet's revision that determines what the agent is offered.
+                description: |-
+                  The fleet's revision that determines what the agent is offered. A newer
+                  revision that offers the same to this agent causes no write, so it
+                  shows here only with the next change of the agent.
                 properties:
                   epoch:
                     description: |-

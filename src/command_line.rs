@@ -125,6 +125,12 @@ pub struct RunArguments {
     #[arg(long, env = "OPAMP_OPERATOR_MESSAGES_LISTEN", value_name = "ADDRESS")]
     pub messages_listen: Option<SocketAddr>,
 
+    /// Address and port for the other replicas. The default takes a free port, and works for replicas on one machine
+    #[arg(long, env = "OPAMP_OPERATOR_REPLICA_LISTEN", default_value = "127.0.0.1:0", value_name = "ADDRESS")]
+    pub replica_listen: SocketAddr,
+    /// Address and port at which the other replicas reach this one [default: --replica-listen, with `POD_IP` for 0.0.0.0]
+    #[arg(long, env = "OPAMP_OPERATOR_REPLICA_ADDRESS", value_name = "ADDRESS")]
+    pub replica_address: Option<SocketAddr>,
     /// Hosts that fleets may name as sinks of custom messages [default: none]
     #[arg(long, env = "OPAMP_OPERATOR_SINK_HOSTS", value_delimiter = ',', value_name = "A,B")]
     pub sink_hosts: Vec<HostPattern>,
@@ -186,7 +192,7 @@ pub struct LimitArguments {
     #[arg(long, env = "OPAMP_OPERATOR_MAX_CONNECTIONS", default_value_t = 15_000, value_parser = at_least_one)]
     pub max_connections: usize,
 
-    /// Maximum number of Agent objects; further agents are served without one
+    /// Maximum number of Agent objects; further agents are served and counted without one
     #[arg(long, env = "OPAMP_OPERATOR_MAX_AGENTS", default_value_t = 12_000, value_parser = at_least_one)]
     pub max_agents: usize,
 

@@ -19,9 +19,12 @@
 //! | [`authentication`] | credential → identity; the limit on failed attempts; the audit log |
 //! | [`controllers`] | one controller for each kind of object that users create; they run only on the leader |
 //! | [`bridge`] | agents connected to this replica: sessions, access, offers |
+//! | [`agent_table`] | the leader's table of all agents, and how each replica reports to it |
+//! | [`replicas`] | the authenticated connection between replicas |
 //! | [`custom_messages`] | custom messages over HTTP: from agents to sinks, and from clients to agents |
 //! | [`ui`] | the live page |
 
+mod agent_table;
 mod agents;
 pub mod authentication;
 mod bridge;
@@ -37,6 +40,7 @@ pub mod kubernetes;
 pub mod log_filter;
 mod log_limiter;
 pub mod probe;
+mod replicas;
 pub mod run;
 mod ui;
 

@@ -60,13 +60,14 @@ ui:
 customMessages:
   enabled: false
 
-# Opens the port for agents to all clients, and the port for metrics only to metricsFrom.
+# Opens the port for agents to all clients, the port between replicas only to the operator's pods, and the port for
+# metrics only to metricsFrom.
 networkPolicy:
   enabled: false
   metricsFrom:
   - namespaceSelector:
       matchLabels: {kubernetes.io/metadata.name: monitoring}
-  # The clients that can reach the port for custom messages, besides the replicas.
+  # The clients that can reach the port for custom messages.
   messagesFrom: []
 
 # Each of these adds metrics that name the fleets of all tenants. Enable networkPolicy, so that only Prometheus reads them.
@@ -106,7 +107,8 @@ rbac:
   podEventNamespaces: []
   # Extend the roles view, edit and admin, and create a role for users who approve agents.
   userRoles: true
-# Only users with the verb `approve` may approve, deny and revoke agents. Also refuses very deep `managedFields`.
+# Only users with the verb `approve` may approve, deny and revoke agents. Only those who may list Agents can reach the
+# live page. Also refuses very deep `managedFields`.
 admissionPolicy:
   enabled: true
 

@@ -20,6 +20,8 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
+    elseif ready.status == "Unknown" then
+      return { status = "Progressing", message = ready.message }
     elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
@@ -45,6 +47,8 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
+    elseif ready.status == "Unknown" then
+      return { status = "Progressing", message = ready.message }
     elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
@@ -70,6 +74,8 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
+    elseif ready.status == "Unknown" then
+      return { status = "Progressing", message = ready.message }
     elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
@@ -95,6 +101,8 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
+    elseif ready.status == "Unknown" then
+      return { status = "Progressing", message = ready.message }
     elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then

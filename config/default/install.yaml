@@ -861,7 +861,8 @@ spec:
                       The steps, from 1 to 16. The last one must have `agents: 100%`. A step
                       begins when the agents of the previous one have succeeded. The operator
                       skips steps that add no agent. `[{agents: 100%}]` updates all at once.
-                      Default: 1 agent for 30s, 10% for 1m, 50% for 2m, 100% for 30s.
+                      Default: 1 agent for 30s, 1% for 30s, 10% for 1m, 50% for 2m, and 100%
+                      for 30s.
                     items:
                       description: One step of a rollout.
                       properties:
@@ -1153,6 +1154,13 @@ spec:
                     format: int64
                     minimum: 0
                     type: integer
+                  unknown:
+                    description: |-
+                      Members whose replica is silent or cut off. They count only here and
+                      in `matched`. Absent if there are none.
+                    format: int64
+                    minimum: 0
+                    type: integer
                   unsupported:
                     description: Members that do not accept remote configuration.
                     format: int64
@@ -1163,6 +1171,14 @@ spec:
                       Connected members that have applied the configuration of their revision,
                       or for which it contains none, and that have installed its packages.
                       A member that gets only connection settings must have applied these.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  withoutObject:
+                    description: |-
+                      Members without an Agent object, because of the operator's
+                      `--max-agents`. They take part in rollouts and in all other counters.
+                      Absent while that limit is far away, or if there are none.
                     format: int64
                     minimum: 0
                     type: integer
@@ -1995,7 +2011,7 @@ spec:
       jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
-    - description: The revision that the fleet offers to the agent.
+    - description: The revision with which the agent got its offer.
       jsonPath: .status.revision.hash
       name: Revision
       priority: 1
@@ -2591,6 +2607,13 @@ spec:
                   fleet. The `spec.retention` of this fleet still applies.
                 maxLength: 253
                 type: string
+              maxDelay:
+                description: |-
+                  How long a change of the agent may take to show here, such as `4m`.
+                  Present if its replica has more Agents than it may write at once.
+                  Failures come first. The status of the fleet is always up to date.
+                maxLength: 32
+                type: string
               observedGeneration:
                 default: -1
                 description: |-
@@ -2654,8 +2677,8 @@ spec:
                 properties:
                   error:
                     description: |-
-                      The shortened error that the agent reports. The condition
-                      `ConfigApplied` contains up to 1,000 bytes of it.
+                      The shortened error that the agent reports, unless `failed` contains it.
+                      The condition `ConfigApplied` contains up to 1,000 bytes of it.
                     maxLength: 4096
                     type: string
                   failed:
@@ -2736,8 +2759,10 @@ spec:
                 - requestedAt
                 type: object
               revision:
-                description: The fleet's revision that determines what the agent is
-                  offered.
+                description: |-
+                  The fleet's revision that determines what the agent is offered. A newer
+                  revision that offers the same to this agent causes no write, so it
+                  shows here only with the next change of the agent.
                 properties:
                   epoch:
                     description: |-
@@ -5570,14 +5595,18 @@ spec:
         - --namespaces=opamp-system,telemetry
         - "--server-names=opamp-operator.opamp-system,opamp-operator.opamp-system.svc,opamp-operator.opamp-system.svc.cluster.local"
         - --ui-port=4322
+        - --replica-listen=0.0.0.0:4323
         env:
         - name: POD_NAME
           valueFrom: {fieldRef: {fieldPath: metadata.name}}
         - name: POD_NAMESPACE
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+        - name: POD_IP
+          valueFrom: {fieldRef: {fieldPath: status.podIP}}
         ports:
         - {name: opamp, containerPort: 4320}
         - {name: admin, containerPort: 8080}
+        - {name: replicas, containerPort: 4323}
         livenessProbe:
           httpGet: {path: /healthz, port: admin}
           timeoutSeconds: 5
@@ -5711,6 +5740,38 @@ spec:
     message: metadata.managedFields has more than 12 levels; set it to [{}] to reset it
 ---
 # Source: opamp-operator/templates/admission-policy.yaml
+# The live page has no login, and shows the agents of all served namespaces. A request to forward a port does not name
+# the port, so this covers all ports of the operator's pods.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: opamp-operator-live-page
+  labels:
+    app.kubernetes.io/name: opamp-operator
+    app.kubernetes.io/instance: "opamp-operator"
+    app.kubernetes.io/version: "0.1.0"
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: "opamp-system"}
+    resourceRules:
+    - apiGroups: [""]
+      apiVersions: [v1]
+      operations: [CONNECT]
+      resources: [pods/portforward]
+  matchConditions:
+  - name: is-a-replica
+    expression: request.name.startsWith('opamp-operator-')
+  validations:
+  - expression: authorizer.group('opamp.dev').resource('agents').namespace('opamp-system').check('list').allowed()
+    reason: Forbidden
+    message: the live page in this pod shows agents, so you need the right to list agents.opamp.dev in namespace opamp-system
+  - expression: authorizer.group('opamp.dev').resource('agents').namespace('telemetry').check('list').allowed()
+    reason: Forbidden
+    message: the live page in this pod shows agents, so you need the right to list agents.opamp.dev in namespace telemetry
+---
+# Source: opamp-operator/templates/admission-policy.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
@@ -5747,4 +5808,17 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
 spec:
   policyName: opamp-operator-managed-fields
+  validationActions: [Deny]
+---
+# Source: opamp-operator/templates/admission-policy.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: opamp-operator-live-page
+  labels:
+    app.kubernetes.io/name: opamp-operator
+    app.kubernetes.io/instance: "opamp-operator"
+    app.kubernetes.io/version: "0.1.0"
+spec:
+  policyName: opamp-operator-live-page
   validationActions: [Deny]

@@ -60,7 +60,7 @@ pub fn shortened_near_limit(agent: &AgentSummary, period: RetentionPeriod) -> Re
 /// Returns when the agent disconnected, or `None` if it is connected. If no session has ever claimed the object, the
 /// session that created it ended at once, so the creation time applies.
 fn disconnected_at(agent: &AgentSummary) -> Option<Timestamp> {
-    match &agent.connected {
+    match &agent.facts.connected {
         Some(_) if agent.is_connected() => None,
         Some(connected) => Some(connected.since),
         None => agent.created,

@@ -15,7 +15,7 @@ use super::{
     submission_queue::CertificateSubmission,
 };
 use crate::{
-    agents::writer::queue::Urgency, authentication::audit::AccessDecision,
+    agent_table::changed_agents::Priority, agents::writer::queue::Urgency, authentication::audit::AccessDecision,
     certificates::certificate_secret::CertificateHolder,
 };
 
@@ -42,6 +42,8 @@ pub enum AgentAction {
     Wake(ConnectionId),
     Ping(ConnectionId),
     WriteStatus(Urgency),
+    /// Tells the leader of the agent's new facts.
+    ReportFacts(Priority),
     SetDeadline(Instant),
     /// Reads a fleet again, because another replica knows a later state of it.
     RefreshFleet(Arc<FleetEntry>),

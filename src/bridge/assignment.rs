@@ -11,7 +11,7 @@ use opamp::{
     reports::Attributes,
 };
 use opamp_operator_core::{
-    agent_summary::RevisionSummary,
+    agent_facts::RevisionFacts,
     fleets::{
         Assignment, AssignmentInput, AssignmentOutcome, FleetEntry, FleetSnapshot, LoadedRevision, UnmatchedReason,
         offers::{
@@ -174,7 +174,7 @@ impl AgentAssignment {
         &mut self,
         input: &AssignmentInput<'_>,
         source: AssignmentSource<'_>,
-        last_offered: Option<&RevisionSummary>,
+        last_offered: Option<&RevisionFacts>,
         now: Instant,
     ) -> AssignmentUpdate {
         if !self.is_current(source.fleets) {
@@ -206,7 +206,7 @@ impl AgentAssignment {
     }
 
     /// Passes the assignment to the status, at once or after [`STATUS_DEBOUNCE`].
-    fn update_status(&mut self, last_offered: Option<&RevisionSummary>, now: Instant) -> AssignmentUpdate {
+    fn update_status(&mut self, last_offered: Option<&RevisionFacts>, now: Instant) -> AssignmentUpdate {
         let Some(next) = self.assignment.clone() else { return AssignmentUpdate::default() };
         let urgency = urgency(self.in_status.as_deref(), &next);
         let is_behind = self.is_behind(last_offered);
@@ -259,7 +259,7 @@ impl AgentAssignment {
 
     /// Returns whether another replica has offered the agent a revision of this fleet that this replica does not know
     /// yet.
-    pub fn is_behind(&self, last_offered: Option<&RevisionSummary>) -> bool {
+    pub fn is_behind(&self, last_offered: Option<&RevisionFacts>) -> bool {
         let Some(last_offered) = last_offered else { return false };
         let Some(assigned) = self.assigned() else { return false };
         *assigned.fleet.uid == *last_offered.fleet_uid
@@ -268,7 +268,7 @@ impl AgentAssignment {
     }
 
     /// Returns the current offer. It is empty while it may be older than what the agent already has.
-    pub fn offer(&self, last_offered: Option<&RevisionSummary>) -> Offer {
+    pub fn offer(&self, last_offered: Option<&RevisionFacts>) -> Offer {
         if self.is_behind(last_offered) {
             return Offer::default();
         }
@@ -288,7 +288,7 @@ impl AgentAssignment {
     }
 
     /// Returns the connection settings of the agent's fleet. They are independent of the configuration in the offer.
-    pub fn desired_connection_settings(&self, last_offered: Option<&RevisionSummary>) -> DesiredConnectionSettings<'_> {
+    pub fn desired_connection_settings(&self, last_offered: Option<&RevisionFacts>) -> DesiredConnectionSettings<'_> {
         if self.is_behind(last_offered) {
             return DesiredConnectionSettings::Undetermined;
         }

@@ -123,7 +123,9 @@ impl Bridge {
     /// because its session is out of date.
     pub(super) fn reconcile(&self, uid: InstanceUid) {
         self.update(uid, |update| update.reconcile());
-        self.agents.drop_if(uid, |state| state.may_be_dropped(AGENT_RETENTION, &self.settings.owner, now()));
+        self.drop_agent_if(uid, |state| {
+            state.may_be_dropped(AGENT_RETENTION, &self.settings.owner, now()) && !self.rollout_needs(state)
+        });
     }
 
     /// Closes all connections whose credentials are no longer valid. Agents that poll are refused at their next
@@ -164,9 +166,12 @@ impl Bridge {
                 self.reconcile(uid);
             }
             let now = now();
-            self.agents.drop_if(uid, |state| {
+            self.drop_agent_if(uid, |state| {
+                if state.has_missed_second_poll(second_poll_timeout, now) {
+                    return true;
+                }
                 state.may_be_dropped(kept_for, &self.settings.owner, now)
-                    || state.has_missed_second_poll(second_poll_timeout, now)
+                    && (is_nearly_full || !self.rollout_needs(state))
             });
         })
         .await;

@@ -49,8 +49,8 @@ pub struct AgentInputs<'a> {
     pub settings: &'a BridgeSettings,
     pub listener: &'a ServerCertificate,
     pub shared_offers: &'a SharedOffers,
-    /// The names of available components, stored once for all agents that report the same.
-    pub component_names: &'a Mutex<Interner>,
+    /// Texts that many agents have in common, such as the names of their fleet and of their components.
+    pub shared_texts: &'a Mutex<Interner>,
     pub fleets: Arc<FleetSnapshot>,
     pub trust: Arc<TrustSnapshot>,
     /// The agent's objects in all namespaces.

@@ -4,6 +4,7 @@
 //!
 //! * the server, for each message and for each connection that opens or closes ([`opamp_server::Agents`]);
 //! * the status writer, when an agent's status is due ([`crate::agents::writer::AgentViews`]);
+//! * the reporter, when the leader is to hear of an agent ([`crate::agent_table::reporter::LocalFacts`]);
 //! * the store of effective configurations, when one was stored or is needed again
 //!   ([`crate::effective_configs::StoreObserver`]);
 //! * [`Bridge::run`], which follows fleets, Agent objects, certificates and deadlines.
@@ -37,6 +38,7 @@ mod disconnect;
 mod duplicate_uid;
 mod effective_config;
 mod inputs;
+mod local_facts;
 mod metrics;
 mod new_agent;
 mod pending_approvals;
@@ -77,6 +79,7 @@ use self::{
     pending_approvals::PendingApprovals, registry::AgentRegistry, submission_queue::SubmissionQueue,
 };
 use crate::{
+    agent_table::changed_agents::ChangedAgents,
     agents::{cache::AgentCache, writer::StatusWriter},
     authentication::audit::AccessAuditLog,
     certificates::{audit::CertificateAuditLog, certificate_cache::CertificateCache, trust_store::TrustStore},
@@ -107,6 +110,8 @@ pub struct BridgeDependencies {
     pub agent_cache: AgentCache,
     /// Writes the status of agents.
     pub writer: StatusWriter,
+    /// The agents whose facts the leader does not know yet.
+    pub changed_agents: Arc<ChangedAgents>,
     /// Stores effective configurations.
     pub effective_configs: Store,
     /// Authenticates clients and checks whether their credentials are still valid.
@@ -141,7 +146,7 @@ pub struct Bridge {
     /// Writes the audit lines for certificate requests that this replica refuses.
     certificate_log: CertificateAuditLog,
     shared_offers: SharedOffers,
-    component_names: Mutex<Interner>,
+    shared_texts: Mutex<Interner>,
     /// One permit for each certificate request that waits for a user's approval.
     stored_request_permits: Arc<Semaphore>,
     pending_approvals: Mutex<PendingApprovals>,
@@ -168,7 +173,7 @@ impl Bridge {
             submission_queue: SubmissionQueue::default(),
             certificate_log: CertificateAuditLog::default(),
             shared_offers: SharedOffers::default(),
-            component_names: Mutex::default(),
+            shared_texts: Mutex::default(),
             stored_request_permits: Arc::new(Semaphore::new(MAX_STORED_REQUESTS)),
             pending_approvals: Mutex::new(PendingApprovals::new(settings.max_pending)),
             write_warning_limiter: LogLimiter::new(WRITE_WARNING_INTERVAL, MAX_KINDS),

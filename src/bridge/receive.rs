@@ -168,7 +168,7 @@ impl Bridge {
 
     /// Keeps nothing about an agent that cannot even wait for approval.
     fn drop_if_ticket_refused(&self, client: &AgentClient, uid: InstanceUid) {
-        self.agents.drop_if(uid, |state| state.admission.is_ticket_refused() && state.object.is_none());
+        self.drop_agent_if(uid, |state| state.admission.is_ticket_refused() && state.object.is_none());
         if self.agents.find(uid).is_none() {
             self.connections.detach(client.connection.id, uid, Detachment::KeepOpen);
         }

@@ -9,7 +9,7 @@ use opamp::{InstanceUid, reports::Attributes};
 use opamp_operator_core::fleets::{AssignmentInput, offers::remote_config::AgentFiles};
 use opamp_server::work::off_runtime;
 
-use super::{Bridge, client::AgentClient, registry::SharedAgent};
+use super::{Bridge, agent_state::received, client::AgentClient, registry::SharedAgent};
 use crate::agents::retention::valid_object;
 
 impl Bridge {
@@ -29,6 +29,8 @@ impl Bridge {
         let uid = state.session.uid();
         let attributes = reported.or_else(|| state.session.record().description.clone());
         let known = state.assignment.files().cloned();
+        let facts = state.facts.clone();
+        let record = state.session.record().clone();
         drop(state);
 
         let objects = self.parts.agent_cache.get(&uid);
@@ -38,6 +40,7 @@ impl Bridge {
             client: client.principal.as_ref().into(),
             attributes: attributes.as_ref(),
             namespace,
+            received: received(facts.as_deref(), &record),
         };
         let revision = fleets.revision_for(&input)?;
         let attributes = input.attributes?;

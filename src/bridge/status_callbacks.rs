@@ -7,7 +7,7 @@ use opamp_operator_api::{ObjectKey, agent::AgentStatus};
 use opamp_operator_core::agent_summary::summarise_status;
 use opamp_server::now;
 
-use super::{Bridge, actions::ReportedEffectiveConfig, agent_state::restored};
+use super::{Bridge, actions::ReportedEffectiveConfig};
 use crate::{
     agents::{
         status::view::AgentView,
@@ -28,8 +28,8 @@ impl AgentViews for Bridge {
 
     fn existing_status_found(&self, uid: &InstanceUid, namespace: &str, status: &AgentStatus) {
         let Some(object) = summarise_status(*uid, namespace, status).map(Arc::new) else { return };
-        let restored = restored::from_status(status, &object);
-        self.update(*uid, |update| update.restore(&object, restored));
+
+        self.update(*uid, |update| update.restore(&object, status));
     }
 
     fn superseded(&self, uid: &InstanceUid, claim_number: u64, by: &AgentStatus) {

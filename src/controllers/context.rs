@@ -7,27 +7,27 @@ use jiff::Timestamp;
 use kube::Client;
 use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet};
 use opamp_operator_core::{
-    fleets::{
-        Policy,
-        counters::{FleetMembers, group_by_fleet},
-    },
+    fleets::{Policy, counters::UnchangedOffers},
     revisions::compile::{CompilationResult, NamedInputs},
     rollout::affected_agents::RevisionComparison,
 };
+use opamp_server::work::off_runtime;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use super::{
+    agent_fleet::members::Members,
     certificate_context::CertificateContext,
     inputs::{InputSnapshot, sources::Sources, watches::InputWatches},
     metrics::ControllerMetrics,
     runtime::ReconciledObjects,
 };
 use crate::{
+    agent_table::AgentTable,
     agents::cache::AgentCache,
     effective_configs,
     fleet_cache::FleetCache,
-    kubernetes::{ApiRequests, Scope, WatchClient, events::Publisher},
+    kubernetes::{ApiRequests, Scope, WatchClient, events::Publisher, leases::SharedLiveness},
 };
 
 /// What the controllers need from the rest of the process.
@@ -46,6 +46,10 @@ pub struct Context {
     pub policy: Policy,
     /// The cache of all Agent objects.
     pub agents: AgentCache,
+    /// What the replicas report about their agents.
+    pub table: Arc<AgentTable>,
+    /// The Leases of all replicas.
+    pub replicas: SharedLiveness,
     /// The maximum number of Agent objects.
     pub max_agents: usize,
     /// The same snapshot of all fleets that the bridge uses, to match disconnected agents.
@@ -74,9 +78,11 @@ pub struct LeaderContext {
     pub named_inputs: ReadNamedInputs,
     pub sources: Arc<Sources>,
     /// The members of each fleet, at most one second old.
-    pub members: ArcSwap<FleetMembers>,
+    pub members: ArcSwap<Members>,
     /// A cache for each fleet whose rollout is not completed.
     pub comparisons: Mutex<BTreeMap<ObjectKey, RevisionComparison>>,
+    /// For each fleet with a recent change: the members that it does not affect, and when they were last compared.
+    pub unchanged_offers: Mutex<BTreeMap<ObjectKey, (Arc<UnchangedOffers>, Instant)>>,
     pub leading_since: Timestamp,
 }
 
@@ -86,15 +92,17 @@ impl LeaderContext {
         replica.agents.synced().await;
         // This cannot fail, because the cache owns the sender.
         let _ = replica.fleet_cache.synced().wait_for(|synced| *synced).await;
+        replica.table.wait_for_listings().await;
         Self {
             fleets: ReconciledObjects::watch(watches, &replica).await,
             named_inputs,
             sources: Arc::new(
                 Sources::watch(watches, replica.client.clone(), replica.requests.clone(), replica.policy.clone()).await,
             ),
-            members: ArcSwap::from_pointee(group_by_fleet(replica.agents.all())),
+            members: ArcSwap::from_pointee(off_runtime(|| Members::read(&replica.table, replica.table.review()))),
+            unchanged_offers: Mutex::default(),
             comparisons: Mutex::default(),
-            leading_since: Timestamp::now(),
+            leading_since: opamp_server::now().wall,
             scope: watches.scope.clone(),
             replica,
         }

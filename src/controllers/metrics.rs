@@ -94,6 +94,7 @@ fn members(status: &AgentFleetStatus) -> FleetSamples<'_> {
         ("Matched", agents.matched),
         ("Connected", agents.connected),
         ("Unhealthy", agents.unhealthy.unwrap_or_default()),
+        ("Unknown", agents.unknown.unwrap_or_default()),
         ("UpToDate", agents.up_to_date),
         ("Failed", agents.failed),
     ])

@@ -63,6 +63,7 @@ pub async fn run(context: Arc<Context>, mut leading: watch::Receiver<Leadership>
 
 /// Runs all controllers until the future is dropped.
 async fn lead(context: &Arc<Context>) {
+    let _term = context.table.begin_term();
     tokio::join!(
         reconcile_resources(Arc::clone(context)).boxed(),
         certificate_authority::run(&context.certificates),

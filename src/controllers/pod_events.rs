@@ -56,10 +56,10 @@ struct ReportedRefusals(HashMap<InstanceUid, (String, Arc<str>, i64)>);
 impl ReportedRefusals {
     /// Returns the pod and the Event if the agent has a new refusal.
     fn record(&mut self, agent: &AgentSummary) -> Option<(ObjectReference, Transition)> {
-        let OfferProgress::Refused(refusal) = &agent.progress else { return None };
+        let OfferProgress::Refused(refusal) = &agent.facts.progress else { return None };
         let pod = agent.pod()?;
-        let revision = agent.revision.as_ref()?;
-        let fleet = agent.fleet.as_ref()?;
+        let revision = agent.facts.revision.as_ref()?;
+        let fleet = agent.facts.fleet.as_ref()?;
         let key = (pod.uid.clone(), Arc::clone(&revision.hash), revision.rollout_epoch);
         if self.0.insert(agent.uid, key.clone()) == Some(key) {
             return None;
@@ -76,7 +76,7 @@ impl ReportedRefusals {
         let AgentSummary { uid, namespace, .. } = agent;
         let why = refusal.message.replace(char::is_control, " ");
         let note = format!("agent {uid} cannot run revision {} of fleet {namespace}/{fleet}: {why}", revision.hash);
-        Some((reference, Transition { severity: Severity::Warning, reason: refusal.reason, note }))
+        Some((reference, Transition { severity: Severity::Warning, reason: refusal.fixed_reason(), note }))
     }
 }
 

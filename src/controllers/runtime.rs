@@ -1,6 +1,12 @@
 //! Runs kube's `Controller` for one kind, and remembers what it needs between two reconciles of an object.
 
-use std::{collections::BTreeMap, future::ready, panic::resume_unwind, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::ready,
+    panic::resume_unwind,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::{Stream, StreamExt as _, stream};
 use kube::{
@@ -17,9 +23,13 @@ use opamp_operator_core::revisions::{
     compile::FleetInput,
     references::{ResolvedReferences, UnresolvedReference},
 };
-use opamp_server::work::{Concurrency, FairQueue};
+use opamp_server::work::{Concurrency, FairQueue, Turn};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use tokio::{sync::broadcast, task::spawn_blocking, time::Instant};
+use tokio::{
+    sync::{broadcast, watch},
+    task::spawn_blocking,
+    time::Instant,
+};
 use tokio_stream::wrappers::BroadcastStream;
 
 use super::{
@@ -71,6 +81,8 @@ pub struct ReconciledObjects<K: Watchable, R> {
     changes: broadcast::Sender<InputKey>,
     metrics: ControllerMetrics,
     heavy_work: FairQueue,
+    /// The objects whose reconciles overtake those of all others.
+    urgent: watch::Sender<BTreeSet<ObjectKey>>,
 }
 
 struct ReconcileState<R> {
@@ -94,6 +106,7 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
             changes: watches.changes.clone(),
             metrics: replica.metrics.clone(),
             heavy_work: replica.fleet_cache.heavy_work.clone(),
+            urgent: watch::Sender::default(),
         }
     }
 
@@ -122,7 +135,11 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
             }
             affected
         });
-        let turns = FairQueue::new(TURNS);
+        let turns = Turns {
+            ordinary: FairQueue::new(TURNS),
+            overtaking: FairQueue::new(TURNS),
+            urgent: self.urgent.subscribe(),
+        };
         let store = self.store.clone();
         let in_turn = move |object: Arc<K>, context| {
             let turns = turns.clone();
@@ -130,7 +147,7 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
             let reconcile = reconcile.clone();
             async move {
                 let key = ObjectKey::of(&*object);
-                let _turn = turns.turn(share_key(&key)).await;
+                let _turn = turns.wait(&key).await;
                 // The object may have changed while it waited.
                 let Some(object) = store.get(&object_ref(&key)) else { return Ok(Action::requeue(Duration::ZERO)) };
                 Box::pin(reconcile(object, context)).await
@@ -148,6 +165,15 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
                 self.states.lock().remove(&ObjectKey::new(namespace.unwrap_or_default(), name));
             }
         }
+    }
+
+    /// Names the objects that must not wait for the reconciles of others.
+    pub fn set_urgent(&self, objects: BTreeSet<ObjectKey>) {
+        self.urgent.send_if_modified(|urgent| {
+            let has_more = !objects.is_subset(urgent);
+            *urgent = objects;
+            has_more
+        });
     }
 
     fn retry(&self, object: &ObjectKey, error: &ReconcileError) -> Action {
@@ -279,6 +305,30 @@ impl<R: Send + Sync + 'static> ReconciledObjects<AgentFleet, R> {
         let (version, used, result) = states.get(&ObjectKey::of(fleet))?.reported.as_ref()?;
         let is_current = inputs.iter().all(|(input, version)| used.get(input) == Some(version));
         (is_current && *version == fleet.resource_version()).then(|| Arc::clone(result))
+    }
+}
+
+/// The queues in which reconciles wait.
+#[derive(Clone)]
+struct Turns {
+    ordinary: FairQueue,
+    overtaking: FairQueue,
+    urgent: watch::Receiver<BTreeSet<ObjectKey>>,
+}
+
+impl Turns {
+    /// Waits for the turn of an object. It may become urgent while it waits.
+    async fn wait(mut self, object: &ObjectKey) -> Turn {
+        let overtake = async {
+            if self.urgent.wait_for(|urgent| urgent.contains(object)).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            self.overtaking.turn(share_key(object)).await
+        };
+        tokio::select! {
+            turn = self.ordinary.turn(share_key(object)) => turn,
+            turn = overtake => turn,
+        }
     }
 }
 

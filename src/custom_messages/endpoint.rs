@@ -4,23 +4,27 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     Router,
+    body::Body,
     extract::{ConnectInfo, Path, Request, State},
     response::{IntoResponse as _, Response},
     routing::post,
 };
-use http::{StatusCode, header};
+use http::{HeaderMap, StatusCode, header};
 use opamp::{InstanceUid, messages::CustomMessage, session::custom::CustomMessageError};
+use opamp_server::now;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use tokio::time::timeout;
 
 use super::{
     cloud_event::{self, ATTRIBUTE_LIMIT, DATA_LIMIT},
     quota::LocalAgents,
-    replicas::{FORWARDED, ReplicaClient},
 };
 use crate::{
     agents::cache::AgentCache,
     authentication::senders::{SenderAuthorizer, SenderError},
+    kubernetes::leases::{HolderIdentity, SharedLiveness},
+    replicas::client::ReplicaClient,
 };
 
 /// Timeout of a whole request: the reviews, the body, and the answer of another replica.
@@ -28,6 +32,19 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Maximum length of the name of a namespace.
 const NAMESPACE_BYTES: usize = 63;
+
+const ROUTE: &str = "/v1/agents/{namespace}/{uid}/custom-messages";
+
+/// The header in which a replica names the client that it has authorized. The client's token goes no further.
+const SENDER: &str = "opamp-sender";
+
+/// A message whose sender is authorized.
+struct Submission<'a> {
+    user: &'a str,
+    namespace: &'a str,
+    uid: InstanceUid,
+    message: CustomMessage,
+}
 
 /// Why the operator does not accept a message.
 #[derive(Debug, thiserror::Error)]
@@ -77,9 +94,10 @@ pub struct MessageEndpoint {
     pub authorizer: SenderAuthorizer,
     pub objects: AgentCache,
     pub agents: Arc<LocalAgents>,
-    /// The name of this replica.
-    pub replica: String,
-    pub replicas: ReplicaClient,
+    /// This replica.
+    pub holder: HolderIdentity,
+    pub replicas: SharedLiveness,
+    pub client: ReplicaClient,
     pub outcomes: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
@@ -87,10 +105,32 @@ impl MessageEndpoint {
     /// Returns the route of the endpoint.
     pub fn router(self: Arc<Self>) -> Router {
         let not_found = async |State(endpoint): State<Arc<Self>>| endpoint.reject(&SubmissionError::Route);
-        Router::new()
-            .route("/v1/agents/{namespace}/{uid}/custom-messages", post(Self::answer).fallback(not_found))
-            .fallback(not_found)
-            .with_state(self)
+        Router::new().route(ROUTE, post(Self::answer).fallback(not_found)).fallback(not_found).with_state(self)
+    }
+
+    /// Returns the route for the messages that other replicas pass on.
+    pub fn router_for_replicas(self: Arc<Self>) -> Router {
+        Router::new().route(ROUTE, post(Self::answer_replica)).with_state(self)
+    }
+
+    async fn answer_replica(
+        State(endpoint): State<Arc<Self>>,
+        Path((namespace, uid)): Path<(String, String)>,
+        request: Request,
+    ) -> Response {
+        let (head, body) = request.into_parts();
+        let delivered = async {
+            let uid = InstanceUid::from_name(&uid).ok_or(SubmissionError::Route)?;
+            let user = head.headers.get(SENDER).and_then(|user| user.to_str().ok()).unwrap_or_default();
+            let message = read_message(&head.headers, body).await?;
+            endpoint.deliver(&Submission { user, namespace: &namespace, uid, message })
+        };
+        match delivered.await {
+            Ok(accepted) => accepted,
+            // The other replica goes on searching, and counts the outcome.
+            Err(SubmissionError::Agent(CustomMessageError::AgentOffline)) => StatusCode::CONFLICT.into_response(),
+            Err(error) => endpoint.reject(&error),
+        }
     }
 
     async fn answer(
@@ -116,26 +156,75 @@ impl MessageEndpoint {
         }
         let (head, body) = request.into_parts();
         let user = self.authorizer.authorize(&head.headers, remote, namespace, uid).await?;
-        let attribute = |name| cloud_event::attribute(&head.headers, name).ok_or(SubmissionError::Attributes);
-        let (capability, r#type) = (attribute(cloud_event::SUBJECT)?, attribute(cloud_event::TYPE)?);
-        let data = cloud_event::read_data(body).await.ok_or(SubmissionError::Body)?;
-        // A message is forwarded at most once, so that two replicas with outdated caches cannot pass it back and forth.
-        if !head.headers.contains_key(FORWARDED)
-            && let Some(replica) = self.other_replica(namespace, uid)
-        {
-            let response = self.replicas.forward(&replica, &head, data).await.map_err(SubmissionError::Replica)?;
-            return Ok(response.into_response());
+        let message = read_message(&head.headers, body).await?;
+        self.find_agent(&Submission { user: &user, namespace, uid, message }, &head.headers).await
+    }
+
+    /// Offers a message to one replica after the other. An agent may have no object, or one that is out of date.
+    async fn find_agent(&self, submission: &Submission<'_>, headers: &HeaderMap) -> Result<Response, SubmissionError> {
+        let mut failure = SubmissionError::Agent(CustomMessageError::AgentOffline);
+        for replica in self.replicas_by_likelihood(submission) {
+            let result = match replica {
+                None => self.deliver(submission),
+                Some(address) => self.forward(address, submission, headers).await,
+            };
+            match result {
+                Err(SubmissionError::Agent(CustomMessageError::AgentOffline)) => {}
+                Err(unreachable @ SubmissionError::Replica(_)) => failure = unreachable,
+                answer => return answer,
+            }
         }
-        self.agents.send(&user, namespace, uid, CustomMessage { capability: capability.clone(), r#type, data })?;
-        tracing::info!(user, namespace, %uid, capability, "accepted a custom message");
+        Err(failure)
+    }
+
+    /// Returns the address of each replica, and `None` for this one. The replica in the agent's object comes first,
+    /// because another one may still wait for the next poll of an agent that has moved.
+    fn replicas_by_likelihood(&self, submission: &Submission<'_>) -> Vec<Option<SocketAddr>> {
+        let objects = self.objects.get(&submission.uid);
+        let object = objects.iter().find(|object| *object.namespace == *submission.namespace && object.is_connected());
+        let named = object.and_then(|object| object.connection.as_ref());
+        let is_named = |holder: &HolderIdentity| named.is_some_and(|it| holder.is(&it.replica, &it.incarnation));
+
+        let mut addresses = vec![None];
+        for replica in self.replicas.lock().replicas(now().instant) {
+            let Some(address) = replica.address.filter(|_| replica.holder != self.holder) else { continue };
+            if is_named(&replica.holder) {
+                addresses.insert(0, Some(address));
+            } else if replica.is_alive {
+                addresses.push(Some(address));
+            }
+        }
+        addresses
+    }
+
+    fn deliver(
+        &self,
+        Submission { user, namespace, uid, message }: &Submission<'_>,
+    ) -> Result<Response, SubmissionError> {
+        self.agents.send(user, namespace, *uid, message.clone())?;
+        tracing::info!(user, namespace, %uid, capability = message.capability, "accepted a custom message");
         Ok(self.respond((StatusCode::ACCEPTED, "Accepted"), "the message is queued for the agent"))
     }
 
-    /// Returns the replica that the agent is connected to, unless it is this one.
-    fn other_replica(&self, namespace: &str, uid: InstanceUid) -> Option<String> {
-        let objects = self.objects.get(&uid);
-        let object = objects.iter().find(|object| *object.namespace == *namespace && object.is_connected())?;
-        Some(object.connection.as_ref()?.replica.to_string()).filter(|replica| *replica != self.replica)
+    async fn forward(
+        &self,
+        replica: SocketAddr,
+        Submission { user, namespace, uid, message }: &Submission<'_>,
+        headers: &HeaderMap,
+    ) -> Result<Response, SubmissionError> {
+        let mut head = http::Request::post("/").header(SENDER, *user);
+        for name in [cloud_event::SUBJECT, cloud_event::TYPE] {
+            if let Some(value) = headers.get(name) {
+                head = head.header(name, value);
+            }
+        }
+        let path = format!("/v1/agents/{}/{uid}/custom-messages", utf8_percent_encode(namespace, NON_ALPHANUMERIC));
+        let response = self.client.send(replica, &path, head, message.data.clone()).await;
+        let response = response.map_err(SubmissionError::Replica)?;
+        if response.status() == StatusCode::CONFLICT {
+            return Err(CustomMessageError::AgentOffline.into());
+        }
+        Ok(response.into_response())
     }
 
     fn reject(&self, error: &SubmissionError) -> Response {
@@ -152,4 +241,11 @@ impl MessageEndpoint {
         let body = serde_json::json!({"reason": reason, "message": message});
         (status, advice, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
     }
+}
+
+async fn read_message(headers: &HeaderMap, body: Body) -> Result<CustomMessage, SubmissionError> {
+    let attribute = |name| cloud_event::attribute(headers, name).ok_or(SubmissionError::Attributes);
+    let (capability, r#type) = (attribute(cloud_event::SUBJECT)?, attribute(cloud_event::TYPE)?);
+    let data = cloud_event::read_data(body).await.ok_or(SubmissionError::Body)?;
+    Ok(CustomMessage { capability, r#type, data })
 }

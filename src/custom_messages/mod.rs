@@ -4,8 +4,7 @@
 //! |---|---|
 //! | `sinks` | from agents: queues, retries, and the replies of sinks |
 //! | `sink_client`, `sink_hosts` | the request to a sink, and the hosts that a fleet may name |
-//! | `endpoint` | to agents: the requests of clients in the cluster |
-//! | `replicas` | forwards such a request to the replica of the agent |
+//! | `endpoint` | to agents: the requests of clients in the cluster, and their way to the replica of the agent |
 //! | `cloud_event` | a message as an HTTP request or response |
 //! | `quota` | limits the memory of waiting messages |
 //!
@@ -14,7 +13,6 @@
 mod cloud_event;
 pub mod endpoint;
 pub mod quota;
-pub mod replicas;
 mod sink_client;
 pub mod sink_hosts;
 pub mod sinks;

@@ -1,4 +1,4 @@
-//! Requests to a real HTTPS server, which acts as a sink or as another replica.
+//! Requests to a real HTTPS server, which acts as a sink.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use fake_api_server::ApiServer;
 use http::{HeaderMap, Request, Response};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use kube::{Api, Client};
+use kube::Client;
 use opamp::{InstanceUid, memory::MemoryBudget, messages::CustomMessage};
 use opamp_operator_core::fleets::{FleetEntry, Policy, fleet::Offering};
 use opamp_server::{ListenerTls, ServerCertificate, now};
@@ -19,7 +19,6 @@ use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
 use super::{
     quota::LocalAgents,
-    replicas::ReplicaClient,
     sinks::{SinkDependencies, Sinks},
 };
 use crate::{fleet_cache::FleetCache, kubernetes::events::Publisher};
@@ -36,7 +35,6 @@ fn certificate() -> (Arc<ServerCertificate>, String) {
 /// A server that returns each event, first with the given statuses and then with 200.
 struct EchoServer {
     address: SocketAddr,
-    certificate: Arc<ServerCertificate>,
     pem: String,
     requests: Arc<Mutex<Vec<HeaderMap>>>,
 }
@@ -44,8 +42,8 @@ struct EchoServer {
 impl EchoServer {
     async fn start(statuses: &'static [u16]) -> Self {
         let (listener, (certificate, pem)) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), certificate());
-        let server = Self { address: listener.local_addr().unwrap(), certificate, pem, requests: Arc::default() };
-        let (tls, requests) = (ListenerTls::new(server.certificate.clone(), None).unwrap(), server.requests.clone());
+        let server = Self { address: listener.local_addr().unwrap(), pem, requests: Arc::default() };
+        let (tls, requests) = (ListenerTls::new(certificate, None).unwrap(), server.requests.clone());
         let service = service_fn(move |request: Request<Incoming>| {
             let status = statuses.get(requests.lock().len()).unwrap_or(&200);
             requests.lock().push(request.headers().clone());
@@ -70,9 +68,6 @@ impl EchoServer {
         server.put("configmaps", json!({"metadata": named("ca"), "data": authorities}));
         let headers = json!({"header": BASE64_STANDARD.encode("Bearer canary"), "large": "YWFh".repeat(3_000)});
         server.put("secrets", json!({"metadata": named("token"), "data": headers}));
-        let mut replica = named("opamp-replica-b");
-        replica["annotations"] = json!({"opamp.dev/messages-address": self.address});
-        server.put("leases", json!({"metadata": replica}));
 
         let (sender, notes) = mpsc::channel(9);
         server.intercept(move |request| {
@@ -219,16 +214,4 @@ async fn sinks_in_use_are_paid_for_until_their_fleet_is_gone() {
     assert!(memory.used() > 0);
     let _ = timeout(Duration::from_secs(31), sinks.remove_undeclared_regularly()).await;
     assert_eq!(memory.used(), 0);
-}
-
-#[tokio::test]
-async fn token_is_forwarded_only_to_a_server_with_the_operators_certificate() {
-    let server = EchoServer::start(&[]).await;
-    let request = Request::post("/").header("ce-type", "pause").header("authorization", "Bearer canary");
-    let (head, ()) = request.body(()).unwrap().into_parts();
-    for (own, expected) in [(certificate().0, 0), (Arc::clone(&server.certificate), 1)] {
-        let replicas = ReplicaClient::new(Api::namespaced(server.api_server().0, "shop"), Some(own)).unwrap();
-        let result = replicas.forward("b", &head, Bytes::new()).await;
-        assert_eq!((usize::from(result.is_ok()), server.requests.lock().len()), (expected, expected));
-    }
 }

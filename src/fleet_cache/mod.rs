@@ -21,6 +21,7 @@ use opamp::{
 use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet};
 use opamp_operator_core::{
     fleets::{
+        Contact,
         assignment::FleetSnapshot,
         fleet::{FleetEntry, Policy},
         offers::remote_config::LoadedRevision,
@@ -70,6 +71,8 @@ pub struct FleetCache {
     snapshot: ArcSwap<FleetSnapshot>,
     objects: watch::Sender<Vec<Arc<AgentFleet>>>,
     policy: Policy,
+    /// Locked while the snapshot is replaced, because two tasks do so.
+    contact: Mutex<Contact>,
     generation: watch::Sender<u64>,
     synced: watch::Sender<bool>,
     refresh_requests: mpsc::Sender<ObjectKey>,
@@ -89,7 +92,17 @@ impl FleetCache {
         let over_budget = Mutex::default();
         let heavy_work = FairQueue::new(Concurrency::HEAVY);
         (
-            Arc::new(Self { snapshot, objects, policy, generation, synced, refresh_requests, over_budget, heavy_work }),
+            Arc::new(Self {
+                snapshot,
+                objects,
+                policy,
+                contact: Mutex::default(),
+                generation,
+                synced,
+                refresh_requests,
+                over_budget,
+                heavy_work,
+            }),
             receiver,
         )
     }
@@ -144,9 +157,30 @@ impl FleetCache {
 
     /// Replaces the snapshot and notifies all receivers.
     pub fn publish(&self, fleets: Vec<Arc<FleetEntry>>) {
-        let generation = *self.generation.borrow() + 1;
-        self.snapshot.store(Arc::new(FleetSnapshot::new(fleets, self.policy.clone(), generation)));
-        self.generation.send_replace(generation);
+        let contact = self.contact.lock();
+        self.replace(fleets, *contact, self.load().generation() + 1);
+    }
+
+    /// Returns whether this replica is cut off.
+    #[must_use]
+    pub fn contact(&self) -> Contact {
+        *self.contact.lock()
+    }
+
+    /// Records whether this replica is cut off.
+    pub fn set_contact(&self, next: Contact) {
+        let mut contact = self.contact.lock();
+        *contact = next;
+        let snapshot = self.load();
+        // It matters only during a rollout, and a new generation makes the bridge look at every agent.
+        let is_rolling_out = snapshot.iter().any(|fleet| fleet.is_rolling_out());
+        self.replace(snapshot.iter().cloned().collect(), next, snapshot.generation() + u64::from(is_rolling_out));
+    }
+
+    fn replace(&self, fleets: Vec<Arc<FleetEntry>>, contact: Contact, generation: u64) {
+        let snapshot = FleetSnapshot::new(fleets, self.policy.clone(), generation).with_contact(contact);
+        self.snapshot.store(Arc::new(snapshot));
+        self.generation.send_if_modified(|current| std::mem::replace(current, generation) != generation);
     }
 }
 

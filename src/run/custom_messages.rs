@@ -1,9 +1,9 @@
 //! Connects custom messages to the bridge, and serves the port for clients that send them.
 
-use std::{env, sync::Arc};
+use std::sync::Arc;
 
 use anyhow::Context as _;
-use kube::Api;
+use axum::Router;
 use opamp::session::OneTimeMessage;
 use opamp_server::{ListenerTls, ServerCertificate};
 use prometheus_client::{metrics::family::Family, registry::Registry};
@@ -15,7 +15,6 @@ use crate::{
     custom_messages::{
         endpoint::MessageEndpoint,
         quota::LocalAgents,
-        replicas::{ADDRESS_ANNOTATION, ReplicaClient},
         sinks::{SinkDependencies, Sinks},
     },
     kubernetes::events::Publisher,
@@ -24,13 +23,13 @@ use crate::{
 /// Maximum number of open connections. Each may hold a body of 1 MiB after its client is authorized.
 const CONNECTIONS: usize = 128;
 
-/// Starts both directions. They run until the process ends. Returns the annotation for this replica's Lease.
+/// Starts both directions. They run until the process ends. Returns the routes for the other replicas.
 pub(super) async fn start(
     settings: &OperatorSettings,
     serving: &ServingParts,
     certificate: &Arc<ServerCertificate>,
     registry: &mut Registry,
-) -> anyhow::Result<Option<(String, String)>> {
+) -> anyhow::Result<Router> {
     let bridge = Arc::clone(&serving.bridge);
     let memory = settings.memory.budget.clone();
     let agents = LocalAgents::new(
@@ -54,24 +53,23 @@ pub(super) async fn start(
         }
     }));
 
-    let Some(address) = settings.arguments.messages_listen else { return Ok(None) };
+    let Some(address) = settings.arguments.messages_listen else { return Ok(Router::new()) };
     let certificate = settings.tls_secret().map(|_| Arc::clone(certificate));
     let endpoint = Arc::new(MessageEndpoint {
         authorizer: SenderAuthorizer::new(client.clone(), &serving.authenticator),
         objects: serving.agents.clone(),
         agents,
-        replica: replica.clone(),
-        replicas: ReplicaClient::new(Api::namespaced(client.clone(), &settings.namespace), certificate.clone())?,
+        holder: settings.holder.clone(),
+        replicas: Arc::clone(&serving.replicas),
+        client: serving.replica_client.clone(),
         outcomes: Family::default(),
     });
     registry.register("message_requests", "Requests to send a custom message, by outcome", endpoint.outcomes.clone());
     let tls = certificate.map(|certificate| ListenerTls::new(certificate, None)).transpose()?;
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
-    let mut address = listener.local_addr()?;
-    if address.ip().is_unspecified() {
-        let own = env::var("POD_IP").ok().and_then(|own| own.parse().ok());
-        address.set_ip(own.context("set POD_IP or --messages-listen to an address that other replicas can reach")?);
-    }
-    tokio::spawn(HttpServer { router: endpoint.router(), tls, max_connections: CONNECTIONS }.serve(listener));
-    Ok(Some((ADDRESS_ANNOTATION.into(), address.to_string())))
+
+    tokio::spawn(
+        HttpServer { router: Arc::clone(&endpoint).router(), tls, max_connections: CONNECTIONS }.serve(listener),
+    );
+    Ok(endpoint.router_for_replicas())
 }

@@ -6,6 +6,7 @@ mod custom_messages;
 mod http_server;
 mod listener_certificate;
 mod memory;
+mod replicas;
 mod settings;
 mod task;
 mod ui;
@@ -32,6 +33,11 @@ use self::{
     task::OperatorTask,
 };
 use crate::{
+    agent_table::{
+        AgentTable,
+        changed_agents::ChangedAgents,
+        reporter::{Leader, Reporter},
+    },
     agents::{
         cache::AgentCache,
         writer::{StatusWriter, metrics::StatusWriterMetrics as WriterMetrics},
@@ -47,8 +53,9 @@ use crate::{
     kubernetes::{
         Scope,
         events::Publisher,
-        leases::{self, Election, ReplicaLease},
+        leases::{self, Election, ReplicaLease, SharedLiveness, heartbeat::watch_replicas},
     },
+    replicas::{certificate::ReplicaCertificate, client::ReplicaClient},
 };
 
 /// Timeout for closing connections after a signal. Kubernetes grants 30 s for everything: these 18 s, then
@@ -102,11 +109,11 @@ impl Operator {
     async fn start(settings: OperatorSettings, failure: CancellationToken) -> anyhow::Result<Self> {
         let mut registry = Registry::default();
         let certificate: Arc<ServerCertificate> = Arc::default();
-        let (serving, fleet_watcher) = ServingParts::new(&settings, &mut registry, Arc::clone(&certificate));
+        let (serving, fleet_watcher) = ServingParts::new(&settings, &mut registry, Arc::clone(&certificate))?;
         let server = (settings.server_limits()?, opamp_server::ListenerMetrics::register(&mut registry));
         let metrics = registry.sub_registry_with_prefix(PREFIX);
         settings.register_metrics(metrics);
-        let annotation = custom_messages::start(&settings, &serving, &certificate, metrics).await?;
+        let messages = custom_messages::start(&settings, &serving, &certificate, metrics).await?;
         let (client, namespace, holder) = (&settings.client, &settings.namespace, &settings.holder);
         let (election, leading) = Election::new(client.clone(), namespace, holder.clone(), metrics);
         let context = Arc::new(serving.controllers(&settings, metrics));
@@ -116,8 +123,9 @@ impl Operator {
         let revocations = Box::new(move || trust.snapshot().revocation_list_pem());
         let pages = AdminPages { readiness: readiness.clone(), registry, revocations };
         admin::start(settings.arguments.admin_listen, pages).await?;
-        ui::start(&settings, serving.agents.clone(), Arc::clone(&serving.fleet_cache), serving.writer.requests())
-            .await?;
+        let page = ui::start(&settings, &serving).await?;
+        let routes = Arc::clone(&serving.table).router().merge(messages).merge(page);
+        let address = replicas::start(&settings, &serving.replica_certificate, routes).await?;
         crd_check::check_installed(&settings.client).await?;
 
         let mut background = serving.start(&settings, fleet_watcher, &failure);
@@ -132,7 +140,7 @@ impl Operator {
             let others = leases::warn_of_others(client.clone(), namespace.clone());
             background.push(OperatorTask::start_future("search for other operators", &failure, others));
         }
-        let lease = ReplicaLease::new(client.clone(), namespace, holder.clone()).with_annotations(annotation);
+        let lease = ReplicaLease::new(client.clone(), namespace, holder.clone()).with_address(address);
         background.push(OperatorTask::start("heartbeat", &failure, |stop| lease.run(stop)));
         let election = OperatorTask::start("election", &failure, |stop| election.run(stop));
         let controllers = OperatorTask::start_future("controllers", &failure, controllers::run(context, leading));
@@ -227,6 +235,12 @@ struct ServingParts {
     certificates: CertificateCache,
     authenticator: Arc<Authenticator>,
     bridge: Arc<Bridge>,
+    replicas: SharedLiveness,
+    replica_certificate: ReplicaCertificate,
+    replica_client: ReplicaClient,
+    changed_agents: Arc<ChangedAgents>,
+    table: Arc<AgentTable>,
+    leader: watch::Sender<Option<Leader>>,
 }
 
 impl ServingParts {
@@ -235,7 +249,7 @@ impl ServingParts {
         settings: &OperatorSettings,
         registry: &mut Registry,
         listener: Arc<ServerCertificate>,
-    ) -> (Self, FleetWatcher) {
+    ) -> anyhow::Result<(Self, FleetWatcher)> {
         let (client, scope) = (&settings.client, &settings.scope);
         let (agents, trust, certificates) =
             (AgentCache::new(scope, &settings.namespace), TrustStore::new(), CertificateCache::new(scope));
@@ -257,7 +271,9 @@ impl ServingParts {
         );
         authenticator.register_metrics(metrics);
         let requests = CertificateRequestSubmitter::new(client.clone(), certificates.clone(), trust.clone());
+        let changed_agents = Arc::<ChangedAgents>::default();
         let dependencies = bridge::BridgeDependencies {
+            changed_agents: Arc::clone(&changed_agents),
             fleet_cache: Arc::clone(&fleet_cache),
             agent_cache: agents.clone(),
             writer: writer.clone(),
@@ -269,8 +285,26 @@ impl ServingParts {
             listener,
         };
         let bridge = Bridge::new(settings.bridge(), dependencies, bridge::SessionMetrics::register(metrics));
-        let parts = Self { agents, fleet_cache, writer, effective_configs, trust, certificates, authenticator, bridge };
-        (parts, fleet_watcher)
+        let replicas = SharedLiveness::default();
+        let replica_certificate = ReplicaCertificate::default();
+        let budget = settings.memory.budget.clone();
+        let parts = Self {
+            table: AgentTable::new(agents.clone(), Arc::clone(&fleet_cache), Arc::clone(&replicas), budget),
+            replica_client: ReplicaClient::new(&replica_certificate)?,
+            leader: watch::Sender::default(),
+            agents,
+            fleet_cache,
+            writer,
+            effective_configs,
+            trust,
+            certificates,
+            authenticator,
+            bridge,
+            replicas,
+            replica_certificate,
+            changed_agents,
+        };
+        Ok((parts, fleet_watcher))
     }
 
     /// Starts the tasks that keep the parts up to date.
@@ -288,7 +322,23 @@ impl ServingParts {
         let cache_agents = agents.clone().run(watches.clone(), scope.clone());
         let write_status = writer.clone().run(client.clone(), agents.clone(), bridge.clone());
         let store_configs = effective_configs.clone().run(client.clone(), watches.clone(), bridge.clone());
+        let load_replica_certificate = self.replica_certificate.clone().run(watches.clone(), namespace.clone());
+        let find_replicas = {
+            let (replicas, watches, namespace) = (Arc::clone(&self.replicas), watches.clone(), namespace.clone());
+            async move { watch_replicas(&replicas, &watches, &namespace).await }
+        };
+        let reporter = Reporter {
+            holder: settings.holder.clone(),
+            local: bridge.clone(),
+            changed: Arc::clone(&self.changed_agents),
+            table: Arc::clone(&self.table),
+            client: self.replica_client.clone(),
+            leader: self.leader.clone(),
+        };
         vec![
+            OperatorTask::start_future("certificate of the replicas", failure, load_replica_certificate),
+            OperatorTask::start_future("Leases of the replicas", failure, find_replicas),
+            OperatorTask::start_future("reporter", failure, reporter.run()),
             OperatorTask::start_future("trusted CAs", failure, load_cas),
             OperatorTask::start_future("certificates of agents", failure, load_certificates),
             OperatorTask::start_future("credentials", failure, load_credentials),
@@ -315,6 +365,8 @@ impl ServingParts {
             publisher: Publisher::new(settings.client.clone(), &settings.holder.replica),
             policy: settings.policy(),
             agents: self.agents.clone(),
+            table: Arc::clone(&self.table),
+            replicas: Arc::clone(&self.replicas),
             max_agents: settings.arguments.limits.max_agents,
             fleet_cache: Arc::clone(&self.fleet_cache),
             effective_configs: self.effective_configs.clone(),

@@ -12,6 +12,8 @@ const RESERVED: &[&str] = &[
     "anonymous-namespaces",
     "listen",
     "messages-listen",
+    "replica-listen",
+    "replica-address",
     "namespace",
     "namespaces",
     "replica-name",

@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use super::overview::Overview;
-use crate::{agents::cache::AgentCache, fleet_cache::FleetCache};
+use crate::{agent_table::AgentTable, agents::cache::AgentCache, fleet_cache::FleetCache};
 
 /// Knows which overview a viewer has seen.
 pub(super) type Subscription = watch::Receiver<Option<Arc<Overview>>>;
@@ -20,32 +20,34 @@ const MERGE_PERIOD: Duration = Duration::from_millis(250);
 /// Publishes the overview.
 #[derive(Default)]
 pub struct OverviewFeed {
-    /// `None` if something has changed since the last viewer left.
+    /// `None` after the last viewer has left.
     latest: watch::Sender<Option<Arc<Overview>>>,
     requested: Notify,
 }
 
 impl OverviewFeed {
-    /// Follows the caches until the future is dropped.
-    pub async fn run(&self, agents: AgentCache, fleet_cache: &FleetCache) {
-        agents.synced().await;
+    /// Follows the table and the fleets until the future is dropped.
+    pub async fn run(&self, objects: AgentCache, table: Arc<AgentTable>, fleet_cache: &FleetCache) {
+        objects.synced().await;
         // The senders live as long as the caches, so waiting cannot fail.
         let _ = fleet_cache.synced().wait_for(|synced| *synced).await;
-        let (mut generation, mut fleets) = (agents.generation(), fleet_cache.objects());
+        let mut fleets = fleet_cache.objects();
+        let mut shown = None;
         loop {
-            tokio::select! {
-                _ = generation.changed() => {}
-                _ = fleets.changed() => {}
-                () = self.requested.notified() => {}
-            }
             if self.latest.is_closed() {
                 self.latest.send_replace(None);
-                continue;
+                shown = None;
+                self.requested.notified().await;
             }
-            generation.mark_unchanged();
-            let (next, fleets, agents) =
-                (Instant::now() + MERGE_PERIOD, fleets.borrow_and_update().clone(), agents.all());
-            self.latest.send_replace(spawn_blocking(move || Arc::new(Overview::new(&fleets, &agents))).await.ok());
+            let next = Instant::now() + MERGE_PERIOD;
+            let version = Some(table.version());
+            if version != shown || fleets.has_changed().unwrap_or(false) {
+                shown = version;
+                let fleets = fleets.borrow_and_update().clone();
+                let table = Arc::clone(&table);
+                let overview = spawn_blocking(move || Arc::new(Overview::new(&fleets, &table.content().agents)));
+                self.latest.send_replace(overview.await.ok());
+            }
             sleep_until(next).await;
         }
     }

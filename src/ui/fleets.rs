@@ -23,18 +23,18 @@ use super::{
 /// How many errors the page lists, and how many agents for each. The table has all.
 const GROUPS: usize = 8;
 const EXAMPLES: usize = 3;
-const BY_URGENCY: [CellState; 6] = {
-    use CellState::{Applying, Failed, New, Offline, Unhealthy, Unmanaged};
-    [Failed, Unhealthy, Applying, New, Unmanaged, Offline]
+const BY_URGENCY: [CellState; 7] = {
+    use CellState::{Applying, Failed, New, Offline, Unhealthy, Unknown, Unmanaged};
+    [Failed, Unhealthy, Unknown, Applying, New, Unmanaged, Offline]
 };
 
-/// Renders all parts of the page that follow the cluster.
-pub(super) fn render(overview: &Overview, selection: &ViewerSelection) -> Markup {
+/// Renders all parts of the page that follow the cluster. `version` is that of the Agent that the viewer has opened.
+pub(super) fn render(overview: &Overview, selection: &ViewerSelection, version: Option<&str>) -> Markup {
     let urgency = |state| BY_URGENCY.iter().position(|other| *other == state);
     let most_urgent = || overview.fleets.iter().min_by_key(|field| urgency(headline(field).0));
     let selected = overview.fleet(&selection.fleet).or_else(most_urgent);
     let is_one_fleet = selection.find.is_empty() && matches!(selection.show, AgentListing::Field | AgentListing::Table);
-    let version = overview.agent(&selection.agent).map(|cell| &*cell.agent.resource_version);
+
     html! {
         div #live data-fleet=[selected.map(|field| &field.key)] data-version=[version] {
             (list(overview, selected.filter(|_| is_one_fleet)))
@@ -82,6 +82,7 @@ fn headline(field @ FleetField { status, rollout, .. }: &FleetField) -> (CellSta
     let count = |count: i64| usize::try_from(count).unwrap_or_default();
     match reason {
         "Completed" => health(field, update),
+        "AgentsUnknown" => (CellState::Unknown, format!("no news of {}", agents(field.count(CellState::Unknown)))),
         "RollingOut" => (CellState::Applying, format!("rolling out {update}, step {step}")),
         "AwaitingContinue" => (CellState::Applying, format!("{update} waits for continue, step {step}")),
         "RolledBack" | "RolloutAborted" if status.current_revision.is_some() => {

@@ -1,4 +1,5 @@
-//! The live page that `kubectl opamp ui` opens. It only reads, and every replica serves it from its caches.
+//! The live page that `kubectl opamp ui` opens. It only reads, and shows the leader's table of agents. Another
+//! replica passes its requests on to the leader.
 //!
 //! [`overview`] gives each agent a state and a position. [`feed`] computes this once for all viewers. [`server`] sends
 //! each viewer the HTML that [`fleets`] and [`table`] render for its [`selection`]. [`timeline`] explains one agent.

@@ -10,7 +10,7 @@ use opamp_operator_api::{
     rollout::{RolloutPhase, RolloutStatus},
 };
 use opamp_operator_core::{
-    agent_summary::AgentSummary,
+    agent_facts::AgentFacts,
     rollout::{
         order::{Bucket, Threshold},
         progress::OfferProgress,
@@ -34,11 +34,13 @@ pub(super) enum CellState {
     Offline,
     /// It has no fleet, waits for approval, or accepts no configuration.
     Unmanaged,
+    /// The leader has no news from its replica.
+    Unknown,
 }
 
 /// One agent.
 pub(super) struct AgentCell {
-    pub agent: Arc<AgentSummary>,
+    pub agent: Arc<AgentFacts>,
     pub state: CellState,
     /// Present in the state `Failed`.
     pub failure: Option<CellFailure>,
@@ -53,8 +55,15 @@ pub(super) struct CellFailure {
 }
 
 impl AgentCell {
-    fn new(agent: Arc<AgentSummary>, state: CellState) -> Self {
-        Self { state: if agent.is_connected() { state } else { CellState::Offline }, agent, failure: None }
+    fn new(agent: Arc<AgentFacts>, state: CellState) -> Self {
+        let state = if agent.is_unknown {
+            CellState::Unknown
+        } else if agent.is_connected() {
+            state
+        } else {
+            CellState::Offline
+        };
+        Self { state, agent, failure: None }
     }
 
     /// Removes the host name and log times from the error, so that agents with the same fault form one group.
@@ -64,7 +73,7 @@ impl AgentCell {
         let error = error.split_whitespace().filter(|word| !is_log_time(word)).collect::<Vec<_>>().join(" ");
         let outcome = match self.state {
             CellState::Old => "recovered",
-            CellState::Offline | CellState::Unhealthy => self.state.into(),
+            CellState::Offline | CellState::Unhealthy | CellState::Unknown => self.state.into(),
             CellState::New | CellState::Applying | CellState::Failed | CellState::Unmanaged => "",
         };
         (self.state, self.failure) = (CellState::Failed, Some(CellFailure { error, refused_at, outcome }));
@@ -103,10 +112,10 @@ pub(super) struct FleetField {
 }
 
 impl FleetField {
-    fn new(fleet: &Arc<AgentFleet>, mut members: Vec<Arc<AgentSummary>>) -> Self {
+    fn new(fleet: &Arc<AgentFleet>, mut members: Vec<Arc<AgentFacts>>) -> Self {
         let (status, uid) = (fleet.status.clone().unwrap_or_default(), fleet.metadata.uid.as_deref());
         let rollout = status.rollout.clone().unwrap_or_default();
-        let position = |agent: &Arc<AgentSummary>| {
+        let position = |agent: &Arc<AgentFacts>| {
             Bucket::of(&agent.uid, uid.unwrap_or_default(), status.update_revision.as_deref().unwrap_or_default())
                 .canaries_first(rollout.selector.as_ref(), |key| agent.attributes.get(key))
         };
@@ -152,7 +161,7 @@ impl FleetField {
 }
 
 /// Returns why and when an agent has refused its offer. After a rollback, returns this for the update.
-fn refusal<'a>(agent: &'a AgentSummary, status: &'a AgentFleetStatus) -> Option<(&'a str, Option<Timestamp>)> {
+fn refusal<'a>(agent: &'a AgentFacts, status: &'a AgentFleetStatus) -> Option<(&'a str, Option<Timestamp>)> {
     if let OfferProgress::Refused(refusal) = &agent.progress {
         // An agent that is offline keeps its refusal when the fleet moves on.
         let hash = agent.revision.as_ref().map(|revision| &*revision.hash);
@@ -165,15 +174,15 @@ fn refusal<'a>(agent: &'a AgentSummary, status: &'a AgentFleetStatus) -> Option<
     let whole = failed.error.split_once('…').and_then(|(head, tail)| {
         status.failures.iter().map(|it| &it.message).find(|it| it.starts_with(head) && it.ends_with(tail))
     });
-    Some((whole.unwrap_or(&failed.error), Some(failed.at)))
+    Some((whole.map_or(&*failed.error, String::as_str), Some(failed.at)))
 }
 
 /// Returns the state of an agent, unless it is healthy and runs the offered revision.
-fn deviation(agent: &AgentSummary, offered: Option<&str>) -> Option<CellState> {
+fn deviation(agent: &AgentFacts, offered: Option<&str>) -> Option<CellState> {
     let has_revision = agent.revision.as_ref().map(|revision| &*revision.hash) == offered;
     if agent.is_unhealthy() {
         Some(CellState::Unhealthy)
-    } else if agent.is_pending() || offered.is_none() {
+    } else if agent.is_pending || offered.is_none() {
         Some(CellState::Unmanaged)
     } else if !has_revision || agent.progress != OfferProgress::Applied {
         Some(CellState::Applying)
@@ -190,10 +199,10 @@ pub(super) struct Overview {
 }
 
 impl Overview {
-    pub fn new(fleets: &[Arc<AgentFleet>], agents: &[Arc<AgentSummary>]) -> Self {
+    pub fn new(fleets: &[Arc<AgentFleet>], agents: &[Arc<AgentFacts>]) -> Self {
         let mut members = BTreeMap::<_, Vec<_>>::new();
         for agent in agents {
-            let key = (Some(&*agent.namespace), agent.fleet.as_deref().filter(|_| agent.is_matched));
+            let key = (Some(&*agent.namespace), agent.fleet.as_deref());
             members.entry(key).or_default().push(Arc::clone(agent));
         }
         let fleets = fleets.iter().map(|fleet| {

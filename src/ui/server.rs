@@ -7,33 +7,46 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{
     Router,
+    body::Body,
     extract::{FromRequestParts, Request, State},
     middleware::{self, Next},
-    response::{Html, IntoResponse, Sse, sse::Event},
+    response::{Html, IntoResponse, Response, Sse, sse::Event},
     routing::get,
 };
-use futures::stream;
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
 use http::{HeaderMap, StatusCode, header::CONTENT_TYPE, request::Parts};
+use http_body_util::BodyExt as _;
 use kube::{Api, Client};
 use maud::html;
 use opamp_operator_api::agent::Agent;
 use serde_json::json;
-use tokio::time::timeout;
+use tokio::{sync::watch, time::timeout};
 
 use super::{
     elements::state,
     feed::{OverviewFeed, Subscription},
     fleets,
+    overview::Overview,
     selection::ViewerSelection,
     timeline,
 };
 use crate::{
+    agent_table::reporter::Leader,
+    agents::cache::AgentCache,
     fleet_cache::FleetCache,
-    kubernetes::{ApiRequests, WatchAges},
+    kubernetes::{ApiRequests, RequestError, WatchAges},
+    replicas::client::ReplicaClient,
 };
 
 /// The longest pause between two events. The script notices a dead connection by a longer one.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
+
+/// The start of the paths on the port for replicas.
+const PREFIX: &str = "/page";
+
+/// How long the leader may take to begin its answer.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
 const SCRIPT: &str = concat!(include_str!("assets/idiomorph.min.js"), "\n", include_str!("assets/ui.js"));
 /// Even if a text became markup, it could neither run a script nor load anything.
@@ -44,6 +57,10 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
 pub struct UiServer {
     pub feed: OverviewFeed,
     pub fleet_cache: Arc<FleetCache>,
+    pub objects: AgentCache,
+    /// The replica that has the table of agents.
+    pub leader: watch::Receiver<Option<Leader>>,
+    pub replicas: ReplicaClient,
     /// Reads the Agent that a viewer opens.
     pub client: Client,
     pub requests: ApiRequests,
@@ -58,12 +75,35 @@ impl UiServer {
             .route("/", get(Html(include_str!("assets/index.html"))))
             .route("/ui.css", get(([(CONTENT_TYPE, "text/css")], include_str!("assets/ui.css"))))
             .route("/ui.js", get(([(CONTENT_TYPE, "text/javascript")], SCRIPT)))
-            .route("/events", get(events))
-            .route("/cell", get(cell))
-            .route("/agent", get(agent))
+            .merge(table_routes().route_layer(middleware::from_fn_with_state(Arc::clone(&self), ask_leader)))
             .fallback((StatusCode::NOT_FOUND, "not found\n"))
             .layer(middleware::from_fn(protect))
             .with_state(self)
+    }
+
+    /// Returns the routes for the requests that other replicas pass on.
+    pub fn router_for_replicas(self: Arc<Self>) -> Router {
+        Router::new().nest(PREFIX, table_routes()).with_state(self)
+    }
+
+    /// Completes when another replica leads. A viewer must then connect again.
+    fn next_leader(&self) -> impl Future<Output = ()> + use<> {
+        let mut leader = self.leader.clone();
+        leader.mark_unchanged();
+        async move {
+            // The reporter ends only with the process.
+            let _ = leader.changed().await;
+        }
+    }
+
+    /// Returns the `resourceVersion` of the Agent that a viewer has opened.
+    fn version_of_agent(&self, overview: &Overview, selection: &ViewerSelection) -> Option<String> {
+        let agent = &overview.agent(&selection.agent)?.agent;
+        let objects = self.objects.get(&agent.uid);
+        objects
+            .iter()
+            .find(|object| object.namespace == agent.namespace)
+            .map(|object| object.resource_version.to_string())
     }
 }
 
@@ -73,6 +113,23 @@ impl<S: Sync> FromRequestParts<S> for ViewerSelection {
     async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Self, Infallible> {
         Ok(Self::parse(request.uri.query().unwrap_or_default()))
     }
+}
+
+/// Returns the routes that read the table of agents.
+fn table_routes() -> Router<Arc<UiServer>> {
+    Router::new().route("/events", get(events)).route("/cell", get(cell)).route("/agent", get(agent))
+}
+
+/// Passes a request on to the leader. Without one, this replica answers, and shows connected agents as unknown.
+async fn ask_leader(State(server): State<Arc<UiServer>>, request: Request, next: Next) -> Response {
+    let next_leader = server.next_leader();
+    let Some(Leader::Other(_, address)) = server.leader.borrow().clone() else { return next.run(request).await };
+    let path = format!("{PREFIX}{}", request.uri().path_and_query().map_or("", |path| path.as_str()));
+    let answer = timeout(LEADER_TIMEOUT, server.replicas.send(address, &path, http::Request::get("/"), Bytes::new()));
+    let Ok(Ok(response)) = answer.await else {
+        return (StatusCode::SERVICE_UNAVAILABLE, "cannot reach the leader; try again\n").into_response();
+    };
+    response.map(|body| Body::from_stream(body.into_data_stream().take_until(next_leader))).into_response()
 }
 
 /// Refuses the requests of other sites, and restricts what the browser may do with a response.
@@ -93,8 +150,11 @@ async fn protect(request: Request, next: Next) -> impl IntoResponse {
 
 /// Sends the HTML whenever it changes. The connection asks for each event, so a slow viewer skips states.
 async fn events(State(server): State<Arc<UiServer>>, selection: ViewerSelection) -> impl IntoResponse {
+    let next_leader = server.next_leader();
     let viewer = Viewer { subscription: server.feed.subscribe(), sent: None, selection, server };
-    Sse::new(stream::unfold(viewer, async |mut viewer| Some((Ok::<_, Infallible>(viewer.next_event().await), viewer))))
+    let events =
+        stream::unfold(viewer, async |mut viewer| Some((Ok::<_, Infallible>(viewer.next_event().await), viewer)));
+    Sse::new(events.take_until(next_leader))
 }
 
 /// One open page.
@@ -109,7 +169,10 @@ struct Viewer {
 impl Viewer {
     async fn next_event(&mut self) -> Event {
         let overview = timeout(KEEP_ALIVE, self.server.feed.next(&mut self.subscription)).await.ok();
-        let html = overview.map(|overview| fleets::render(&overview, &self.selection).0);
+        let html = overview.map(|overview| {
+            let version = self.server.version_of_agent(&overview, &self.selection);
+            fleets::render(&overview, &self.selection, version.as_deref()).0
+        });
         let changed = html.filter(|html| self.sent.as_ref() != Some(html));
         let outage = self.server.ages.outage(&["agents", "agentfleets"]);
         let data = json!({"html": changed, "outageSeconds": outage.map(|age| age.as_secs())});
@@ -138,6 +201,7 @@ async fn agent(State(server): State<Arc<UiServer>>, selection: ViewerSelection) 
     let api = Api::<Agent>::namespaced(server.client.clone(), &cell.agent.namespace);
     let markup = match server.requests.send(api.get(&cell.agent.uid.to_string())).await {
         Ok(object) => timeline::render(&object, cell, &server.fleet_cache.load(), &selection),
+        Err(RequestError::NotFound) => timeline::render_without_object(cell),
         Err(error) => html! { p { "Cannot read the Agent: " (error) " " button #reload { "try again" } } },
     };
     Html(markup.0)

@@ -29,7 +29,7 @@ pub(super) fn search(overview: &Overview, selection: &ViewerSelection) -> Markup
 
 fn contains(cell @ AgentCell { agent, state, .. }: &AgentCell, text: &str) -> bool {
     let attributes = ["host.name", "service.name", "service.version"].map(|key| agent.attributes.get(key));
-    let names = attributes.into_iter().chain([agent.pod().map(|pod| &*pod.name), agent.fleet.as_deref()]).flatten();
+    let names = attributes.into_iter().chain([agent.pod.as_deref(), agent.fleet.as_deref()]).flatten();
     names.chain([cell.error(), state.into()]).any(|it| it.to_lowercase().contains(text))
         || agent.uid.to_string().starts_with(text)
 }

@@ -5,9 +5,12 @@ use http::{Method, Request};
 use http_body_util::BodyExt as _;
 use kube::CustomResourceExt as _;
 use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet};
-use opamp_operator_core::fleets::{
-    FleetEntry, FleetSnapshot, Policy,
-    fleet::{Offering, RevisionReferences},
+use opamp_operator_core::{
+    fixtures::facts,
+    fleets::{
+        FleetEntry, FleetSnapshot, Policy,
+        fleet::{Offering, RevisionReferences},
+    },
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
@@ -21,9 +24,11 @@ use super::{
     timeline,
 };
 use crate::{
+    agent_table::AgentTable,
     agents::cache::AgentCache,
     fleet_cache::FleetCache,
     kubernetes::{ApiRequests, RateLimits, WatchAges},
+    replicas::{certificate::ReplicaCertificate, client::ReplicaClient},
 };
 
 const OLD: &str = "3f9a1c2b07";
@@ -59,11 +64,24 @@ fn applied(number: usize) -> Value {
 }
 
 fn overview(fleet: AgentFleet, agents: impl IntoIterator<Item = Value>) -> Overview {
-    Overview::new(&[Arc::new(fleet)], &AgentCache::with_agents(agents).all())
+    Overview::new(&[Arc::new(fleet)], &facts(agents))
 }
 
 fn page(overview: &Overview, query: &str) -> String {
-    fleets::render(overview, &ViewerSelection::parse(query)).0
+    fleets::render(overview, &ViewerSelection::parse(query), None).0
+}
+
+fn table(objects: &AgentCache) -> Arc<AgentTable> {
+    let fleets = FleetCache::fixed(Vec::new(), Policy::default());
+    AgentTable::new(objects.clone(), fleets, Arc::default(), opamp::memory::MemoryBudget::unlimited())
+}
+
+#[test]
+fn agent_of_a_silent_replica_is_not_green() {
+    let mut agents = facts([agent(1, NEW, "ConfigApplied True Applied")]);
+    Arc::make_mut(&mut agents[0]).is_unknown = true;
+    let overview = Overview::new(&[Arc::new(fleet("Completed", "All"))], &agents);
+    assert_eq!(overview.fleets[0].cells[0].state, CellState::Unknown);
 }
 
 fn explain(agent: Value, fleets: &[AgentFleet], query: &str) -> String {
@@ -229,7 +247,7 @@ async fn viewers_share_one_overview_that_merges_the_changes_of_250_ms() {
         assert!(timeout(Duration::from_secs(60), feed.next(&mut viewer)).await.is_err(), "nothing has changed");
     };
     tokio::select! {
-        () = feed.run(agents.clone(), &fleets) => panic!("the feed has ended"),
+        () = feed.run(agents.clone(), table(&agents), &fleets) => panic!("the feed has ended"),
         () = view => {}
     }
 }
@@ -238,15 +256,21 @@ async fn viewers_share_one_overview_that_merges_the_changes_of_250_ms() {
 async fn only_opening_an_agent_reads_from_the_api_server() {
     let api_server = ApiServer::with_kinds([Agent::crd()]);
     api_server.put("agents", applied(1));
+    let leader = tokio::sync::watch::Sender::default();
     let server = Arc::new(UiServer {
         feed: OverviewFeed::default(),
         fleet_cache: FleetCache::fixed(Vec::new(), Policy::default()),
+        objects: AgentCache::with_agents([applied(1)]),
+        leader: leader.subscribe(),
+        replicas: ReplicaClient::new(&ReplicaCertificate::default()).unwrap(),
         client: api_server.client(),
         requests: ApiRequests::new(RateLimits::default()),
         ages: WatchAges::default(),
     });
     let shared = Arc::clone(&server);
-    tokio::spawn(async move { shared.feed.run(AgentCache::with_agents([applied(1)]), &shared.fleet_cache).await });
+    tokio::spawn(
+        async move { shared.feed.run(shared.objects.clone(), table(&shared.objects), &shared.fleet_cache).await },
+    );
     for (path, expected) in [("/events", vec![]), ("/agent", vec![Method::GET])] {
         let request = Request::get(format!("{path}?find=host&agent=shop/01900000-0000-7000-8000-000000000001"));
         let request = request.header("host", "localhost").body(axum::body::Body::empty()).unwrap();

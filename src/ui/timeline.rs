@@ -11,7 +11,7 @@ use opamp_operator_api::{
     reasons::AgentReason,
 };
 use opamp_operator_core::{
-    agent_summary::AgentSummary,
+    agent_facts::AgentFacts,
     fleets::{EnrollingClient, FleetEntry, FleetSnapshot},
     rollout::progress::OfferProgress,
 };
@@ -46,7 +46,7 @@ pub(super) fn render(object: &Agent, cell: &AgentCell, fleets: &FleetSnapshot, s
         div.bar data-version=[object.resource_version()] {
             h2 { (cell.name()) }
             span { @for key in ["service.name", "service.version"] { (agent.attributes.get(key).unwrap_or_default()) " " } }
-            @if let Some(pod) = agent.pod() { span { "pod " (pod.namespace) "/" (pod.name) } }
+            @if let Some(pod) = status.connection.as_ref().and_then(|connection| connection.pod.as_ref()) { span { "pod " (pod.namespace) "/" (pod.name) } }
             code.muted { (agent.uid) }
             span.end { button #reload hidden { "changed; read again" } " " a href="?agent=" { "close" } }
         }
@@ -61,6 +61,15 @@ pub(super) fn render(object: &Agent, cell: &AgentCell, fleets: &FleetSnapshot, s
     }
 }
 
+/// Shows what the leader knows about an agent that has no object.
+pub(super) fn render_without_object(cell: &AgentCell) -> Markup {
+    html! {
+        div.bar { h2 { (cell.name()) } code.muted { (cell.agent.uid) } span.end { a href="?agent=" { "close" } } }
+        p.error { (super::elements::state(cell.state)) " " (cell.error()) }
+        p.muted { "This agent has no Agent object: it is new, or the operator has reached --max-agents." }
+    }
+}
+
 fn credential(status: &AgentStatus) -> Option<TimelineEntry<'_>> {
     let connection = status.connection.as_ref()?;
     let certificate = status.certificate.as_ref().filter(|it| it.in_use_since.is_some());
@@ -71,11 +80,11 @@ fn credential(status: &AgentStatus) -> Option<TimelineEntry<'_>> {
 
 fn fleet<'a>(
     status: &AgentStatus,
-    agent: &AgentSummary,
+    agent: &AgentFacts,
     own: &FleetEntry,
     fleets: &FleetSnapshot,
 ) -> Option<TimelineEntry<'a>> {
-    let identity = Identity::parse(agent.identity.as_deref()?)?;
+    let identity = Identity::parse(&status.connection.as_ref()?.identity)?;
     let others = fleets.iter().filter(|other| {
         other.uid != own.uid
             && other.admits(EnrollingClient::recorded(&identity), fleets.policy())
@@ -91,7 +100,7 @@ fn fleet<'a>(
     Some(TimelineEntry { at, state: CellState::New, subject: "Fleet", text })
 }
 
-fn offer<'a>(status: &AgentStatus, agent: &AgentSummary, own: &FleetEntry) -> Option<TimelineEntry<'a>> {
+fn offer<'a>(status: &AgentStatus, agent: &AgentFacts, own: &FleetEntry) -> Option<TimelineEntry<'a>> {
     let assigned = status.revision.as_ref()?;
     let entries = own.revisions().filter(|it| it.hash().short() == assigned.hash).flat_map(|it| it.entries());
     let entries = entries.map(|entry| {
@@ -112,11 +121,11 @@ fn earlier_failure<'a>(status: &AgentStatus, cell: &AgentCell, own: &FleetEntry)
     Some(TimelineEntry { at: failure.refused_at, state: cell.state, subject, text })
 }
 
-fn is_refusal(condition: &Condition, agent: &AgentSummary) -> bool {
-    matches!(&agent.progress, OfferProgress::Refused(refusal) if refusal.reason == condition.reason)
+fn is_refusal(condition: &Condition, agent: &AgentFacts) -> bool {
+    matches!(&agent.progress, OfferProgress::Refused(refusal) if *refusal.reason == condition.reason)
 }
 
-fn condition<'a>(condition: &'a Condition, status: &AgentStatus, agent: &AgentSummary) -> Option<TimelineEntry<'a>> {
+fn condition<'a>(condition: &'a Condition, status: &AgentStatus, agent: &AgentFacts) -> Option<TimelineEntry<'a>> {
     let (state, subject) = match (&*condition.type_, &*condition.status) {
         // Other entries say the same.
         ("Ready", _) | ("Matched" | "Accepted" | "Connected", "True") => return None,
@@ -138,7 +147,7 @@ fn next_step(status: &AgentStatus, AgentCell { agent, state, .. }: &AgentCell, s
     let ready = find(&status.conditions, ConditionType::Ready).map(|ready| &*ready.reason);
     let reason = AgentReason::ALL.iter().map(|reason| reason.declaration()).find(|it| Some(it.name) == ready);
     let verb = if *state == CellState::Failed { "diff agent" } else { "explain agent" };
-    let verb = if agent.is_pending() { "approve" } else { verb };
+    let verb = if agent.is_pending { "approve" } else { verb };
     let command = selection.command(verb, &agent.uid.to_string(), &agent.namespace);
     html! { (reason.map_or("", |reason| reason.remedy)) span.muted { " copy:" } (copy_button(&command, &command)) }
 }

@@ -31,6 +31,7 @@ func TestLifeCycle(t *testing.T) {
 	step("all pods meet restricted Pod Security", enforcePodSecurity)
 	step("helm test passes", helmTest)
 	step("only a forwarded port reaches the live page", livePage)
+	step("the port between replicas refuses a pod without their key", replicaPort)
 	step("a token for another audience is refused", wrongAudience)
 	step("other namespaces are not managed", otherNamespaces)
 	step("the collector gets a certificate", collectorIsServed)
@@ -110,6 +111,16 @@ func livePage(t *testing.T) {
 	probe := "kubectl -n opamp-system exec " + pods[0] + " -- /opamp-operator probe http://" + address
 	fails(t, probe+":8080/", "answers 40")
 	fails(t, probe+":4322/", "no answer")
+}
+
+// The probe has the image and the network of a replica, but presents no certificate.
+func replicaPort(t *testing.T) {
+	pods := replicas(t)
+	address := run(t, "kubectl -n opamp-system get pod "+pods[1]+" -o jsonpath='{.status.podIP}'") + ":4323"
+	waitFor(t, "kubectl -n opamp-system get leases -o jsonpath='{..opamp\\.dev/replica-address}'", address)
+	probe := "kubectl -n opamp-system exec " + pods[0] + " -- /opamp-operator probe "
+	fails(t, probe+"http://"+address+"/v1/facts", "no answer")
+	fails(t, probe+"https://"+address+"/v1/facts", "no answer")
 }
 
 func wrongAudience(t *testing.T) {

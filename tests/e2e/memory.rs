@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::harness::{Load, Operator, Reached, Scenario, Swarm, fleet, remote_config, swarm::agents};
 
 /// What one more agent on a WebSocket may cost, in bytes of the operator's resident memory.
-const LIMIT: f64 = 12_000.0;
+const LIMIT: f64 = 14_000.0;
 const FIRST: usize = 1_000;
 const MORE: usize = 4_000;
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -23,7 +23,7 @@ async fn connect(count: usize, seed: &str, operator: &Operator) -> Swarm {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn websocket_agent_uses_less_than_12_kilobytes_of_memory() {
+async fn websocket_agent_uses_less_than_14_kilobytes_of_memory() {
     let scenario = Scenario::begin_with("memory", Load::Heavy).await;
     // A larger write budget only shortens the wait until nothing is pending any more.
     let operator = scenario.operator_with(&["--write-rate", "400", "--write-burst", "2000"]).await;

@@ -1,9 +1,17 @@
 //! Several replicas, one of which leads.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
+
+use serde_json::json;
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+};
 
 use crate::harness::{
-    Kind, Load, Reached, Scenario, fleet, remote_config, resources::collector_config, swarm::agents, wait_for,
+    Kind, Load, Reached, Scenario, fleet, remote_config, resources::collector_config, swarm::agents,
+    system::free_address, wait_for,
 };
 
 const SOON: Duration = Duration::from_secs(20);
@@ -32,9 +40,15 @@ async fn failed_replica_disconnects_only_its_own_agents() {
     scenario.apply(&[remote_config("base").file("collector.yaml", &collector_config("v2")).build()]);
     there.all(Reached::running("v2"), TAKEOVER).await;
     scenario.fleet_counts("edge", &[("connected", 10), ("upToDate", 10), ("matched", 20)], GRACE).await;
-    let gone = scenario.list(Kind::Agent).await;
-    let gone = gone.iter().filter(|agent| agent["status"]["connection"]["replica"] == "replica-0");
-    assert_eq!(gone.filter(|agent| agent["status"]["conditions"].to_string().contains("ReplicaGone")).count(), 10);
+    wait_for("the objects say that their replica is gone", GRACE, async || {
+        let agents = scenario.list(Kind::Agent).await;
+        let own = agents.iter().filter(|agent| agent["status"]["connection"]["replica"] == "replica-0");
+        match own.filter(|agent| agent["status"]["conditions"].to_string().contains("ReplicaGone")).count() {
+            10 => Ok(()),
+            other => Err(other.to_string()),
+        }
+    })
+    .await;
 
     let _first = first.revive().await;
     here.all(Reached::running("v2"), GRACE).await;
@@ -64,4 +78,84 @@ async fn claimed_by(scenario: &Scenario, replica: &str) -> Option<i64> {
         if connection["replica"] == replica { Ok(connection["epoch"].as_i64()) } else { Err(connection.to_string()) }
     })
     .await
+}
+
+fn offer(scenario: &Scenario, version: &str) {
+    scenario.apply(&[remote_config("base").file("collector.yaml", &collector_config(version)).build()]);
+}
+
+/// The network to a replica. It works until the result is dropped.
+async fn network(outer: SocketAddr, inner: SocketAddr) -> JoinSet<()> {
+    let listener = TcpListener::bind(outer).await.unwrap();
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        let mut connections = JoinSet::new();
+        while let Ok((mut client, _)) = listener.accept().await {
+            connections
+                .spawn(async move { copy_bidirectional(&mut client, &mut TcpStream::connect(inner).await?).await });
+        }
+    });
+    task
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn partition_between_replicas_makes_agents_unknown_and_stops_the_rollout_until_it_ends() {
+    let scenario = Scenario::begin_with("partition", Load::Waiting).await;
+    let (outer, inner) = (free_address(), free_address());
+    let connected = network(outer, inner).await;
+    let flags = [format!("--replica-listen={inner}"), format!("--replica-address={outer}")];
+    let _leader = scenario.replica("replica-0", &flags.each_ref().map(String::as_str)).await;
+    offer(&scenario, "v1");
+    let steps = json!({"steps": [{"agents": "100%", "soak": "20s"}]});
+    scenario.apply(&[fleet("edge").offering(&["base"]).rolling_out(steps).build()]);
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    let mut follower = scenario.replica("replica-1", &[]).await;
+    let swarm = agents(10, "edge").start(&follower.websocket());
+    scenario.fleet_counts("edge", &[("upToDate", 10)], SOON).await;
+    swarm.leave(&[0]).await;
+    scenario.fleet_counts("edge", &[("connected", 9)], SOON).await;
+
+    offer(&scenario, "v2");
+    swarm.at_least(9, Reached::running("v2"), SOON).await;
+    drop(connected);
+    let ready = scenario.condition((Kind::Fleet, "edge"), ("Ready", "Unknown", "AgentsUnknown"), SOON).await;
+    assert!(ready.message.contains("replica-1"), "{}", ready.message);
+    scenario.fleet_counts("edge", &[("matched", 10), ("unknown", 9), ("upToDate", 0)], SOON).await;
+
+    // Longer than the soak, and than the 15 s after which a replica is cut off.
+    follower.runs_for(Duration::from_secs(20)).await;
+    swarm.come_back(&[0]).await;
+    follower.runs_for(Duration::from_secs(2)).await;
+    assert!(swarm.running(0).await.contains("v1"), "a replica that is cut off offers the update to no further agent");
+    let status = &scenario.get(Kind::Fleet, "edge").await.unwrap()["status"];
+    assert_eq!(status["rollout"]["phase"], "Progressing", "{status}");
+
+    let _connected = network(outer, inner).await;
+    swarm.all(Reached::running("v2"), SOON).await;
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), TAKEOVER).await;
+    scenario.fleet_counts("edge", &[("matched", 10), ("upToDate", 10)], SOON).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn agents_without_an_object_take_part_in_a_rollout_and_get_one_when_they_have_a_problem() {
+    let scenario = Scenario::begin("objectless").await;
+    let _leader = scenario.replica("replica-0", &["--max-agents=2"]).await;
+    offer(&scenario, "v1");
+    let steps = json!({"steps": [{"agents": "50%", "soak": "Manual"}, {"agents": "100%"}]});
+    scenario.apply(&[fleet("edge").offering(&["base"]).rolling_out(steps).build()]);
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    let follower = scenario.replica("replica-1", &["--max-agents=2"]).await;
+    let swarm = agents(20, "edge").start(&follower.websocket());
+    scenario.fleet_counts("edge", &[("matched", 20), ("upToDate", 20), ("withoutObject", 18)], SOON).await;
+
+    offer(&scenario, "v2");
+    let ready = scenario.condition((Kind::Fleet, "edge"), ("Ready", "False", "AwaitingContinue"), SOON).await;
+    assert!(ready.message.contains("10 of 20 agents have it"), "{}", ready.message);
+
+    swarm.fall_ill(&(0..20).collect::<Vec<_>>(), "disk full").await;
+    wait_for("each agent has an object", SOON, async || match scenario.list(Kind::Agent).await.len() {
+        20 => Ok(()),
+        other => Err(other.to_string()),
+    })
+    .await;
 }

@@ -81,7 +81,8 @@ async fn assert_no_writes_while_idle(scenario: &mut Scenario, operator: &mut Ope
 
     let changed: Vec<_> = after.iter().filter(|(object, version)| before.get(*object) != Some(version)).collect();
     assert!(changed.is_empty(), "{} objects changed, among them {:?}", changed.len(), changed.first());
-    assert_eq!(after.len(), before.len(), "no object is gone");
+    let gone: Vec<_> = before.keys().filter(|object| !after.contains_key(*object)).collect();
+    assert!(gone.is_empty(), "these objects are gone: {gone:?}");
     let heartbeats = operator.metric("opamp_operator_messages_received_total").await - heartbeats;
     println!("idle: {heartbeats} heartbeats in {idle:.0} s, {:.0} µs of processor time each", used / heartbeats * 1e6);
     assert!(heartbeats >= 20_000.0, "1,000 agents sent a heartbeat every 5 s: {heartbeats}");

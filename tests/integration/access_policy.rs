@@ -224,3 +224,26 @@ async fn managed_fields_with_more_than_12_levels_are_refused() {
         .0
         .kubectl(&["apply", "--server-side", "-n", "telemetry", "-f", &format!("{ROOT}/config/quickstart.yaml")], "");
 }
+
+#[tokio::test]
+async fn only_users_who_may_list_agents_can_forward_a_port_of_the_operator() {
+    let cluster = Cluster::with_roles("cluster-wide.yaml").await;
+    let kubectl = |arguments: &str| cluster.0.try_kubectl(&arguments.split(' ').collect::<Vec<_>>(), "");
+    kubectl("-n opamp-system create role forwarder --verb=create --resource=pods/portforward").unwrap();
+    kubectl("-n opamp-system create rolebinding forwarder --role=forwarder --user=editor --user=approver").unwrap();
+    let forward = |who: &str, pod: &str| {
+        let path = format!("/api/v1/namespaces/opamp-system/pods/{pod}/portforward");
+        kubectl(&format!("create --raw {path} -f - {who}")).unwrap_err()
+    };
+
+    wait_for("the approver, who cannot list Agents, is refused", Duration::from_secs(30), async || {
+        let refusal = forward(APPROVER, "opamp-operator-1");
+        if refusal.contains("right to list agents.opamp.dev in all namespaces") { Ok(()) } else { Err(refusal) }
+    })
+    .await;
+    // The API server looks for the pod after admission.
+    for (who, pod) in [(EDITOR, "opamp-operator-1"), (APPROVER, "other-1")] {
+        let error = forward(who, pod);
+        assert!(error.contains("NotFound"), "{who}, {pod}: {error}");
+    }
+}

@@ -32,6 +32,12 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: More than 5 % of the connected agents of a fleet are unhealthy.
+  - alert: OpampAgentsAreUnknown
+    expr: max by (namespace, fleet) (opamp_operator_fleet_ready{job="opamp-operator",reason="AgentsUnknown"}) == 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: The leader has no news from a replica, so rollouts wait.
   - alert: OpampOperatorWatchIsStale
     expr: max by (namespace, pod) (opamp_operator_watch_age_seconds{job="opamp-operator"}) > 120
     for: 5m

@@ -125,4 +125,44 @@ metadata:
 spec:
   policyName: {{ $name }}-managed-fields
   validationActions: [Deny]
+{{- if .Values.ui.enabled }}
+---
+# The live page has no login, and shows the agents of all served namespaces. A request to forward a port does not name
+# the port, so this covers all ports of the operator's pods.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $name }}-live-page
+  labels: {{- include "opamp-operator.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: {{ .Release.Namespace | quote }}}
+    resourceRules:
+    - apiGroups: [""]
+      apiVersions: [v1]
+      operations: [CONNECT]
+      resources: [pods/portforward]
+  matchConditions:
+  - name: is-a-replica
+    expression: request.name.startsWith('{{ printf "%s-" $name | trunc 58 }}')
+  validations:
+  {{- /* The API server's cost limits permit two checks in an expression, and 28 in a policy. '' means all namespaces. */}}
+  {{- $namespaces := splitList "," (include "opamp-operator.namespaces" .) }}
+  {{- range gt (len $namespaces) 25 | ternary (list "") $namespaces }}
+  - expression: authorizer.group('opamp.dev').resource('agents').namespace('{{ . }}').check('list').allowed()
+    reason: Forbidden
+    message: the live page in this pod shows agents, so you need the right to list agents.opamp.dev in {{ if . }}namespace {{ . }}{{ else }}all namespaces{{ end }}
+  {{- end }}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $name }}-live-page
+  labels: {{- include "opamp-operator.labels" . | nindent 4 }}
+spec:
+  policyName: {{ $name }}-live-page
+  validationActions: [Deny]
+{{- end }}
 {{- end }}

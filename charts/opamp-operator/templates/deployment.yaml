@@ -49,6 +49,7 @@ spec:
         {{- if .Values.ui.enabled }}
         - --ui-port=4322
         {{- end }}
+        - --replica-listen=0.0.0.0:4323
         {{- if or .Values.prometheus.serviceMonitor.enabled .Values.prometheus.rules.enabled .Values.prometheus.dashboard.enabled (get .Values.config "fleet-metrics") }}
         - --fleet-metrics
         {{- end }}
@@ -69,16 +70,15 @@ spec:
           valueFrom: {fieldRef: {fieldPath: metadata.name}}
         - name: POD_NAMESPACE
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-        {{- if .Values.customMessages.enabled }}
         - name: POD_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
-        {{- end }}
         {{- with .Values.extraEnv }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
         ports:
         - {name: opamp, containerPort: 4320}
         - {name: admin, containerPort: 8080}
+        - {name: replicas, containerPort: 4323}
         {{- if .Values.customMessages.enabled }}
         - {name: messages, containerPort: 4321}
         {{- end }}

@@ -8,18 +8,17 @@ spec:
   policyTypes: [Ingress]
   ingress:
   - ports: [{port: opamp}]
+  - ports: [{port: replicas}]
+    from:
+    - podSelector:
+        matchLabels: {{- include "opamp-operator.selectorLabels" . | nindent 10 }}
   {{- /* A rule with an empty `from` would admit all clients. */}}
   {{- with .Values.networkPolicy.metricsFrom }}
   - ports: [{port: admin}]
     from: {{- toYaml . | nindent 4 }}
   {{- end }}
-  {{- if .Values.customMessages.enabled }}
+  {{- if and .Values.customMessages.enabled .Values.networkPolicy.messagesFrom }}
   - ports: [{port: messages}]
-    from:
-    - podSelector:
-        matchLabels: {{- include "opamp-operator.selectorLabels" . | nindent 10 }}
-    {{- with .Values.networkPolicy.messagesFrom }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+    from: {{- toYaml .Values.networkPolicy.messagesFrom | nindent 4 }}
   {{- end }}
 {{- end }}

@@ -105,6 +105,9 @@ impl<'a> FleetSummary<'a> {
             Some(FleetReason::Completed) => (FleetHealth::Ready, String::new()),
             Some(FleetReason::Progressing | FleetReason::RollingOut) => (FleetHealth::InProgress, String::new()),
             Some(FleetReason::WaitingForAgents) => (FleetHealth::InProgress, format!("Wait, or: {}", run("promote"))),
+            Some(unknown @ FleetReason::AgentsUnknown) => {
+                (FleetHealth::InProgress, unknown.declaration().remedy.into())
+            }
             Some(FleetReason::Paused) => (FleetHealth::InProgress, run("resume")),
             Some(FleetReason::Frozen) => {
                 (FleetHealth::InProgress, format!("Wait, or: kubectl opamp unfreeze {}", as_arguments(fleet)))
@@ -195,4 +198,14 @@ pub(crate) fn failures(status: &AgentFleetStatus) -> impl Iterator<Item = String
         let host = failure.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
         format!("{}{host}: {}", failure.agent, failure.message)
     })
+}
+
+/// Returns a warning for commands that read or write the Agent objects of a fleet, if some members have none.
+pub(crate) fn members_without_object(fleet: &AgentFleet) -> Option<String> {
+    let counts = fleet.status.as_ref()?.agents.as_ref()?;
+    let (missing, matched, name) = (counts.without_object?, counts.matched, fleet.name_any());
+    Some(format!(
+        "This command omits {missing} of the {matched} agents of fleet {name}. They have no Agent object, because of the \
+         operator's --max-agents."
+    ))
 }

@@ -80,8 +80,9 @@ async fn forward(pods: &Api<Pod>, port: u16, flags: &[(&str, String)]) -> Result
     kubectl.args(["port-forward", "--address=127.0.0.1", "-n", namespace, &pod, &format!("{port}:{remote}")]);
     let mut child = kubectl.stdout(Stdio::piped()).kill_on_drop(true).spawn().context("cannot run kubectl")?;
     let first_output = child.stdout.as_mut().context("kubectl has no output")?.read_u8().await.ok();
-    first_output
-        .with_context(|| format!("cannot forward the port; you need create on pods/portforward in {namespace}"))?;
+    first_output.with_context(|| {
+        format!("cannot forward the port; you need create on pods/portforward in {namespace}, and list on agents")
+    })?;
     Ok(child)
 }
 

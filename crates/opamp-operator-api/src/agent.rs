@@ -67,7 +67,7 @@ pub const REVOCATION_FINALIZER: &str = "opamp.dev/revocation";
     ),
     printcolumn(
         name = "Revision", type_ = "string", priority = 1, json_path = ".status.revision.hash",
-        description = "The revision that the fleet offers to the agent."
+        description = "The revision with which the agent got its offer."
     ),
     printcolumn(
         name = "Access", type_ = "string", priority = 1, json_path = ".spec.access",
@@ -164,7 +164,15 @@ pub struct AgentStatus {
     /// The agent's connection, or its last one if the agent is disconnected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connection: Option<ConnectionStatus>,
-    /// The fleet's revision that determines what the agent is offered.
+    /// How long a change of the agent may take to show here, such as `4m`.
+    /// Present if its replica has more Agents than it may write at once.
+    /// Failures come first. The status of the fleet is always up to date.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 32))]
+    pub max_delay: Option<String>,
+    /// The fleet's revision that determines what the agent is offered. A newer
+    /// revision that offers the same to this agent causes no write, so it
+    /// shows here only with the next change of the agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<AssignedRevision>,
     /// The agent's description of itself. Fleets select agents by these
@@ -266,8 +274,8 @@ pub struct AgentRemoteConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub status: Option<String>,
-    /// The shortened error that the agent reports. The condition
-    /// `ConfigApplied` contains up to 1,000 bytes of it.
+    /// The shortened error that the agent reports, unless `failed` contains it.
+    /// The condition `ConfigApplied` contains up to 1,000 bytes of it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 4096))]
     pub error: String,

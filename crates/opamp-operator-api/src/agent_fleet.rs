@@ -362,6 +362,17 @@ pub struct AgentCounts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0))]
     pub pending_approval: Option<i64>,
+    /// Members whose replica is silent or cut off. They count only here and
+    /// in `matched`. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0))]
+    pub unknown: Option<i64>,
+    /// Members without an Agent object, because of the operator's
+    /// `--max-agents`. They take part in rollouts and in all other counters.
+    /// Absent while that limit is far away, or if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0))]
+    pub without_object: Option<i64>,
     /// The members by the state of their packages. Absent if the revisions of
     /// the members have no packages.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -6,12 +6,13 @@
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use schemars::{Schema, SchemaGenerator, json_schema};
+use serde::{Deserialize, Serialize};
 
 /// The maximum length of a message in characters. This is the limit of `metav1.Condition`.
 pub const MESSAGE_LIMIT: usize = 32_768;
 
 /// The status of a condition.
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub enum ConditionStatus {
     /// The condition holds.
     True,

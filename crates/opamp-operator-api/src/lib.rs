@@ -34,5 +34,7 @@ pub const FLEET_LABEL: &str = "opamp.dev/fleet";
 /// Label of an Agent with the instance UID of its predecessor: the agent that requested this instance UID for itself,
 /// or whose certificate first used it. Revoking the predecessor revokes this agent, too.
 pub const PREDECESSOR_LABEL: &str = "opamp.dev/predecessor";
+/// Label of an Agent that exists beyond `--max-agents`, because its agent had a problem. Its value is `true`.
+pub const RESERVE_LABEL: &str = "opamp.dev/reserve";
 /// The field manager of all writes.
 pub const FIELD_MANAGER: &str = "opamp-operator";

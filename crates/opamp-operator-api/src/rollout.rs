@@ -26,7 +26,8 @@ pub struct RolloutStrategy {
     /// The steps, from 1 to 16. The last one must have `agents: 100%`. A step
     /// begins when the agents of the previous one have succeeded. The operator
     /// skips steps that add no agent. `[{agents: 100%}]` updates all at once.
-    /// Default: 1 agent for 30s, 10% for 1m, 50% for 2m, 100% for 30s.
+    /// Default: 1 agent for 30s, 1% for 30s, 10% for 1m, 50% for 2m, and 100%
+    /// for 30s.
     #[serde(default = "default_steps")]
     #[schemars(length(min = 1, max = 16))]
     #[x_kube(
@@ -79,9 +80,15 @@ impl Default for RolloutStrategy {
 
 fn default_steps() -> Vec<RolloutStep> {
     let share = |text: &str| IntOrString::String(text.into());
-    [(IntOrString::Int(1), "30s"), (share("10%"), "1m"), (share("50%"), "2m"), (share("100%"), "30s")]
-        .map(|(agents, soak)| RolloutStep { agents: Some(agents), selector: None, soak: Some(soak.into()) })
-        .into()
+    [
+        (IntOrString::Int(1), "30s"),
+        (share("1%"), "30s"),
+        (share("10%"), "1m"),
+        (share("50%"), "2m"),
+        (share("100%"), "30s"),
+    ]
+    .map(|(agents, soak)| RolloutStep { agents: Some(agents), selector: None, soak: Some(soak.into()) })
+    .into()
 }
 
 fn default_progress_deadline() -> String {
@@ -422,7 +429,7 @@ mod tests {
     #[test]
     fn step_sizes_round_up_and_tolerated_failures_round_down() {
         let mut strategy = RolloutStrategy::default();
-        assert_eq!(strategy.steps.iter().map(|step| step.size(412)).collect::<Vec<_>>(), [1, 42, 206, 412]);
+        assert_eq!(strategy.steps.iter().map(|step| step.size(412)).collect::<Vec<_>>(), [1, 5, 42, 206, 412]);
         assert_eq!([1, 49, 50, 412].map(|evaluated| strategy.tolerated_failures(evaluated, 412)), [0, 0, 1, 8]);
         strategy.max_failures = IntOrString::Int(10);
         assert_eq!([1, 41, 42, 412].map(|evaluated| strategy.tolerated_failures(evaluated, 412)), [0, 0, 1, 10]);

@@ -14,6 +14,7 @@ use opamp_operator_api::{
 use serde_json::{Value, json};
 
 use crate::{
+    agent_facts::AgentFacts,
     agent_summary::{AgentSummary, Interner, ObservedAgent, summarise},
     fleets::{FleetEntry, fleet::Offering},
     revisions::revision::{ContentOrigin, Revision, RevisionEntry, RevisionFile},
@@ -95,6 +96,11 @@ pub fn summaries(agents: impl IntoIterator<Item = Value>) -> Vec<Arc<AgentSummar
     let mut summaries: Vec<_> = agents.into_iter().map(summary).collect();
     summaries.sort_by_key(|agent| agent.uid);
     summaries
+}
+
+/// Returns the facts that Agent objects show, ordered by instance UID.
+pub fn facts(agents: impl IntoIterator<Item = Value>) -> Vec<Arc<AgentFacts>> {
+    summaries(agents).iter().map(|summary| Arc::clone(&summary.facts)).collect()
 }
 
 /// The instance UID of an agent.

@@ -1,5 +1,6 @@
 #![doc = include_str!("../README.md")]
 
+pub mod agent_facts;
 pub mod agent_summary;
 pub mod events;
 #[cfg(any(test, feature = "test-util"))]

@@ -17,9 +17,7 @@ use opamp::{
     shares::ShareKey,
 };
 use opamp_operator_api::identity::Identity;
-use opamp_operator_core::agent_summary::{
-    AgentSummary, InternedAttributes, Interner, ObservedAgent, instance_uid_from_name, summarise,
-};
+use opamp_operator_core::agent_summary::{AgentSummary, Interner, ObservedAgent, instance_uid_from_name, summarise};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{broadcast, watch};
 
@@ -66,6 +64,8 @@ pub struct AgentObjectCounts {
     pub never_matched: usize,
     /// Objects of agents that wait for a user's approval.
     pub pending: usize,
+    /// Objects that exist beyond the limit, because their agent had a problem.
+    pub from_reserve: usize,
 }
 
 /// The cache of all Agent objects. Clones share the same data.
@@ -266,7 +266,7 @@ impl CachedAgents {
     fn count(&mut self, agent: &AgentSummary, change: isize) {
         self.charge(agent, change);
         count_under(&agent.namespace, &mut self.counts, agent, change);
-        if let Some(client) = &agent.client_key {
+        if let Some(client) = &agent.facts.client_key {
             count_under(client, &mut self.clients, agent, change);
         }
     }
@@ -294,6 +294,9 @@ fn count_under(key: &Arc<str>, all: &mut HashMap<Arc<str>, AgentObjectCounts>, a
     if agent.is_pending() {
         counts.pending = counts.pending.saturating_add_signed(change);
     }
+    if agent.is_from_reserve {
+        counts.from_reserve = counts.from_reserve.saturating_add_signed(change);
+    }
     if counts.agents == 0 {
         all.remove(key);
     }
@@ -306,18 +309,15 @@ fn share_key(agent: &AgentSummary) -> ShareKey {
         Some(identity) => identity.namespace(),
         None => Some(&*agent.namespace),
     };
-    ShareKey::of(agent.client_key.as_deref().unwrap_or("agents"), namespace)
+    ShareKey::of(agent.facts.client_key.as_deref().unwrap_or("agents"), namespace)
 }
 
 /// Drops unusually large attributes if the agent's client has no memory left. Objects arrive after their sessions
 /// were granted, and also from other replicas, so they would otherwise use up the memory of all other clients.
-fn within_share(agent: AgentSummary, budget: &MemoryBudget) -> AgentSummary {
-    const USUAL_BYTES: usize = 3 << 10;
-    let bytes = agent.attributes.memory_bytes();
-    if bytes <= USUAL_BYTES || bytes <= budget.account(share_key(&agent)).room() {
-        return agent;
-    }
-    AgentSummary { attributes: InternedAttributes::default(), ..agent }
+fn within_share(mut agent: AgentSummary, budget: &MemoryBudget) -> AgentSummary {
+    let account = budget.account(share_key(&agent));
+    Arc::make_mut(&mut agent.facts).limit_attributes(|| account.room());
+    agent
 }
 
 #[cfg(test)]

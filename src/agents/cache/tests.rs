@@ -79,8 +79,8 @@ fn repeated_watch_event_reports_no_change() {
     assert_eq!(agents.apply(&None, Event::Apply(observed(UID, "telemetry", &json!({})))).len(), 0);
     let changes = agents.apply(&None, Event::Apply(at("18", observed(UID, "telemetry", &json!({"fleet": "edge"})))));
     let change = &changes[0];
-    assert_eq!(change.before.as_ref().and_then(|before| before.fleet.clone()), None);
-    assert_eq!(change.after.as_ref().and_then(|after| after.fleet.as_deref()), Some("edge"));
+    assert_eq!(change.before.as_ref().and_then(|before| before.facts.fleet.clone()), None);
+    assert_eq!(change.after.as_ref().and_then(|after| after.facts.fleet.as_deref()), Some("edge"));
 }
 
 #[test]
@@ -88,7 +88,10 @@ fn object_counts_follow_fleet_changes_and_deletions() {
     let mut agents = in_all_namespaces();
     let unmatched = observed(UID, "opamp-system", &json!({}));
     agents.apply(&None, Event::Apply(unmatched.clone()));
-    assert_eq!(agents.counts.get("opamp-system"), Some(&AgentObjectCounts { agents: 1, never_matched: 1, pending: 0 }));
+    assert_eq!(
+        agents.counts.get("opamp-system"),
+        Some(&AgentObjectCounts { agents: 1, never_matched: 1, ..AgentObjectCounts::default() })
+    );
     for (version, status) in [("18", json!({"fleet": "edge"})), ("19", json!({"lastFleet": "edge"}))] {
         agents.apply(&None, Event::Apply(at(version, observed(UID, "opamp-system", &status))));
         assert_eq!(

@@ -31,23 +31,33 @@ pub(super) fn desired_conditions(
     record: &AgentRecord,
     previous: &[Condition],
 ) -> Vec<DesiredCondition> {
+    encoding::conditions(reasons(view, record, |condition| known_reason(previous, condition)))
+}
+
+/// Returns the reason and the message of each condition that `Ready` depends on, most important first. `known` returns
+/// the previous ones, for what the agent has not reported to this process.
+pub(super) fn reasons(
+    view: &AgentView,
+    record: &AgentRecord,
+    known: impl Fn(ConditionType) -> Option<(AgentReason, String)>,
+) -> Vec<(AgentReason, String)> {
     let mut found = vec![matched(&view.assignment), connected(view.connection.liveness)];
     if let Some(certificate) = certificate_issued(view) {
         found.push(certificate);
     }
     for (kind, condition) in prerequisites() {
-        if let Some(prerequisite) = prerequisite(&view.prerequisites[kind], condition, previous) {
+        if let Some(prerequisite) = prerequisite(&view.prerequisites[kind], || known(condition)) {
             found.push(prerequisite);
         }
     }
     found.push(config_applied(view, record));
-    found.push(healthy(record, previous));
+    found.push(healthy(record, || known(ConditionType::Healthy)));
     for (_, message) in &mut found {
         *message = shorten(message, ERROR_LIMIT);
     }
     // Its message may be a command, which must stay complete.
     found.insert(0, accepted(view));
-    encoding::conditions(found)
+    found
 }
 
 fn accepted(view: &AgentView) -> (AgentReason, String) {
@@ -112,17 +122,16 @@ fn certificate_issued(view: &AgentView) -> Option<(AgentReason, String)> {
 
 fn prerequisite(
     view: &OfferConditionView,
-    condition: ConditionType,
-    previous: &[Condition],
+    known: impl FnOnce() -> Option<(AgentReason, String)>,
 ) -> Option<(AgentReason, String)> {
     match view {
         OfferConditionView::Nothing => None,
-        OfferConditionView::Undetermined => known_reason(previous, condition),
+        OfferConditionView::Undetermined => known(),
         OfferConditionView::Known(reason, message) => Some((*reason, message.clone())),
     }
 }
 
-fn healthy(record: &AgentRecord, previous: &[Condition]) -> (AgentReason, String) {
+fn healthy(record: &AgentRecord, known: impl FnOnce() -> Option<(AgentReason, String)>) -> (AgentReason, String) {
     if let Some(health) = &record.health {
         if health.healthy {
             return (AgentReason::ReportedHealthy, String::new());
@@ -133,7 +142,7 @@ fn healthy(record: &AgentRecord, previous: &[Condition]) -> (AgentReason, String
         return (AgentReason::HealthUnsupported, "the agent does not report its health".into());
     }
     // The agent may have reported its health to an earlier process.
-    match known_reason(previous, ConditionType::Healthy) {
+    match known() {
         None | Some((AgentReason::HealthUnsupported, _)) => {
             (AgentReason::HealthPending, "the agent has not reported its health yet".into())
         }
@@ -406,7 +415,7 @@ mod tests {
                 capabilities: capabilities(bits),
                 ..AgentRecord::default()
             };
-            assert_eq!(reason(&healthy(&record, &[])), expected);
+            assert_eq!(reason(&healthy(&record, || None)), expected);
         }
     }
 

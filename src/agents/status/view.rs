@@ -17,7 +17,9 @@ use opamp_operator_api::{
     pod::PodReference,
     reasons::AgentReason,
 };
-use opamp_operator_core::{agent_summary::Acceptance, rollout::offered_revision::OfferedRevision};
+use opamp_operator_core::{
+    agent_facts::AgentFacts, agent_summary::Acceptance, rollout::offered_revision::OfferedRevision,
+};
 
 /// What the status needs to know about one agent.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,6 +56,10 @@ pub struct AgentView {
     /// The time of the last `spec.reoffer` request that was granted. The writer stores it before the offer is sent
     /// again.
     pub reoffer_granted: Option<Timestamp>,
+    /// What the leader is told about the agent. `None` until the agent has sent its description.
+    pub facts: Option<Arc<AgentFacts>>,
+    /// Whether a user will look for this agent: it has failed, is unhealthy, or has left with an unfinished update.
+    pub has_problem: bool,
 }
 
 /// The fleet that selects an agent.
@@ -321,6 +327,8 @@ pub mod tests {
             },
             effective_config: EffectiveConfigView::Hash,
             reoffer_granted: None,
+            facts: None,
+            has_problem: false,
         }
     }
 }

@@ -4,11 +4,15 @@ use std::collections::BTreeMap;
 
 use kube::core::DynamicObject;
 use opamp::reports::Attributes;
-use opamp_operator_api::agent::{AgentSpec, AgentStatus, ConnectionStatus};
+use opamp_operator_api::{
+    RESERVE_LABEL,
+    agent::{AgentSpec, AgentStatus, ConnectionStatus},
+};
 use opamp_operator_core::agent_summary::AgentSummary;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
+use super::object_limit::ObjectOrigin;
 use crate::{
     agents::status::{labels::Labels, render::attributes},
     kubernetes::leases::HolderIdentity,
@@ -209,6 +213,12 @@ impl AcknowledgedAgent {
         let labels: BTreeMap<String, String> = serde_json::from_str(&self.labels).unwrap_or_default();
         wanted.retain(|label, value| labels.get(*label) != value.as_ref());
         wanted
+    }
+
+    /// Returns what has permitted the object.
+    pub(super) fn origin(&self) -> ObjectOrigin {
+        let labels: BTreeMap<String, String> = serde_json::from_str(&self.labels).unwrap_or_default();
+        if labels.contains_key(RESERVE_LABEL) { ObjectOrigin::Reserve } else { ObjectOrigin::Limit }
     }
 }
 

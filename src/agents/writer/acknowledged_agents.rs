@@ -61,4 +61,8 @@ impl AcknowledgedAgents {
     pub(super) fn uids(&self) -> Vec<InstanceUid> {
         self.idle.keys().chain(self.in_progress.keys()).copied().collect()
     }
+
+    pub(super) fn len(&self) -> usize {
+        self.idle.len() + self.in_progress.len()
+    }
 }

@@ -106,6 +106,9 @@ struct StatusWriterInner {
     queue: Mutex<WriteQueue>,
     requests: ApiRequests,
     quota: Mutex<ObjectQuota>,
+    budget: RateLimits,
+    /// The value of `status.maxDelay` in minutes.
+    max_delay: Mutex<Option<usize>>,
     max_in_flight: usize,
     owner: HolderIdentity,
     own_namespace: String,
@@ -132,6 +135,8 @@ impl StatusWriter {
                 queue: Mutex::default(),
                 requests: ApiRequests::new(limits.budget),
                 quota: Mutex::new(ObjectQuota::new(limits.objects)),
+                budget: limits.budget,
+                max_delay: Mutex::default(),
                 max_in_flight: limits.in_flight,
                 owner,
                 own_namespace: own_namespace.into(),
@@ -222,7 +227,10 @@ impl StatusWriter {
                 }
                 () = shared.wake.notified() => {}
                 () = sleep_until(wake_at.into()) => {}
-                _ = housekeeping.tick() => shared.run_housekeeping(&context.cache),
+                _ = housekeeping.tick() => {
+                    shared.review_max_delay(&acknowledged);
+                    shared.run_housekeeping(&context.cache);
+                }
             }
         }
     }
@@ -248,6 +256,20 @@ impl StatusWriterInner {
         next
     }
 
+    /// Lets the objects say that they may be out of date, once there are too many to write at once.
+    fn review_max_delay(&self, acknowledged: &AcknowledgedAgents) {
+        let waiting = self.queue.lock().waiting().min(self.quota.lock().limit());
+        let next = max_delay_minutes(acknowledged.len().max(waiting), self.budget);
+        let previous = std::mem::replace(&mut *self.max_delay.lock(), next);
+        if previous.is_some() || next.is_none() {
+            return;
+        }
+        let mut queue = self.queue.lock();
+        for uid in acknowledged.uids() {
+            queue.touch(uid, Urgency::Other, now().instant);
+        }
+    }
+
     fn run_housekeeping(&self, cache: &AgentCache) {
         let now = now().instant;
         let mut quota = self.quota.lock();
@@ -263,4 +285,11 @@ impl StatusWriterInner {
         self.metrics.set_counts(queue.waiting(), queue.in_flight(), rejected);
         self.metrics.budget.set(self.requests.available_writes());
     }
+}
+
+/// Returns how long it takes to write this many objects, rounded up. `None` if that takes only seconds.
+fn max_delay_minutes(objects: usize, budget: RateLimits) -> Option<usize> {
+    const NOTICEABLE_SECONDS: usize = 10;
+    let seconds = objects.saturating_sub(budget.burst as usize) / budget.per_second.max(1) as usize;
+    (seconds >= NOTICEABLE_SECONDS).then(|| seconds.div_ceil(60))
 }

@@ -10,6 +10,18 @@ use opamp::{InstanceUid, shares::ShareUsage};
 /// The delay before the writer tries again to create the missing objects.
 const RETRY: Duration = Duration::from_secs(60);
 
+/// How many agents with a problem get an object in each namespace after the limit is reached. A person reads no more.
+pub const RESERVE_PER_NAMESPACE: usize = 100;
+
+/// What permits an object.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum ObjectOrigin {
+    /// It is within the [`ObjectLimits`].
+    Limit,
+    /// It is one of the [`RESERVE_PER_NAMESPACE`].
+    Reserve,
+}
+
 /// The maximum number of Agent objects.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ObjectLimits {
@@ -41,6 +53,8 @@ pub(super) struct ObjectQuota {
     limits: ObjectLimits,
     /// Objects that are being created, until the watch shows them, and whether no fleet selects their agent.
     creating: HashMap<InstanceUid, bool>,
+    /// The same for objects from a reserve, with their namespace.
+    creating_from_reserve: HashMap<InstanceUid, Box<str>>,
     /// Agents that are served without an object.
     pub(super) rejected: HashSet<InstanceUid>,
     retry_at: Option<Instant>,
@@ -48,7 +62,13 @@ pub(super) struct ObjectQuota {
 
 impl ObjectQuota {
     pub(super) fn new(limits: ObjectLimits) -> Self {
-        Self { limits, creating: HashMap::new(), rejected: HashSet::new(), retry_at: None }
+        Self {
+            limits,
+            creating: HashMap::new(),
+            creating_from_reserve: HashMap::new(),
+            rejected: HashSet::new(),
+            retry_at: None,
+        }
     }
 
     /// Reserves an object for an agent. Returns `false` if the limit is reached, or if the agent's client already has
@@ -62,6 +82,23 @@ impl ObjectQuota {
         let is_unmatched = usage.unmatched.is_some();
         self.creating.insert(uid, is_unmatched);
         true
+    }
+
+    /// Reserves an object for an agent with a problem, if the reserve of its namespace has one left. The watch shows
+    /// `taken` of them.
+    pub(super) fn take_from_reserve(&mut self, uid: InstanceUid, namespace: &str, taken: usize) -> bool {
+        let creating = self.creating_from_reserve.values().filter(|other| ***other == *namespace).count();
+        if taken + creating >= RESERVE_PER_NAMESPACE {
+            return false;
+        }
+        self.rejected.remove(&uid);
+        self.creating_from_reserve.insert(uid, namespace.into());
+        true
+    }
+
+    /// Returns the maximum number of objects without the reserves.
+    pub(super) fn limit(&self) -> usize {
+        self.limits.agents
     }
 
     /// Returns whether the limits permit one more object. Objects that are being created count, too.
@@ -79,12 +116,14 @@ impl ObjectQuota {
     /// Removes an agent that no longer needs an object, or whose object was not created.
     pub(super) fn release(&mut self, uid: InstanceUid) {
         self.creating.remove(&uid);
+        self.creating_from_reserve.remove(&uid);
         self.rejected.remove(&uid);
     }
 
     /// Removes the reservations of objects that the watch shows.
     pub(super) fn created(&mut self, is_shown: impl Fn(&InstanceUid) -> bool) {
         self.creating.retain(|uid, _| !is_shown(uid));
+        self.creating_from_reserve.retain(|uid, _| !is_shown(uid));
     }
 
     /// Returns all agents without an object, but only once a minute.

@@ -21,6 +21,9 @@ pub use super::backoff::WriteScope;
 /// A change waits this long for further changes, so that applying one configuration causes one patch.
 const COALESCING: Duration = Duration::from_millis(500);
 
+/// How often the writer checks whether it has waited long enough for the result of an offer.
+const RESULT_CHECK: Duration = Duration::from_secs(2);
+
 /// The reason why an agent must be written. More urgent variants come first.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Urgency {
@@ -60,6 +63,8 @@ pub enum StatusWriteResult {
     Unchanged,
     /// The change is minor, and it is too early to write it.
     MinorChangeDeferred,
+    /// The agent is applying a new offer. One write will show the offer and its result.
+    AwaitsResult,
     /// The write failed for this agent. It is repeated with a growing delay.
     Failed,
     /// The API server cannot accept writes for any agent now. The agent keeps its position.
@@ -169,6 +174,9 @@ impl WriteQueue {
                 entry.backoff.succeeded();
                 let due = entry.backoff.not_before(WriteScope::Everything, now);
                 Some(merge(QueuePosition { rank: now + Urgency::Other.priority_delay(), due }, newer))
+            }
+            StatusWriteResult::AwaitsResult => {
+                Some(merge(QueuePosition { due: now + RESULT_CHECK, ..position }, newer))
             }
             StatusWriteResult::Failed => {
                 // With their old ranks, the writes that one namespace always rejects would use up the budget.

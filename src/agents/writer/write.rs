@@ -10,12 +10,12 @@ use std::{
 };
 
 use kube::{
-    Api,
+    Api, ResourceExt as _,
     api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions},
 };
 use opamp::{InstanceUid, shares::ShareUsage};
 use opamp_operator_api::{
-    FIELD_MANAGER,
+    FIELD_MANAGER, RESERVE_LABEL,
     agent::{Access, Agent},
 };
 use opamp_operator_core::{agent_summary::AgentSummary, merge_patch::difference};
@@ -27,12 +27,13 @@ use tracing::{debug, warn};
 use super::{
     WriterContext,
     acknowledged_agent::{AcknowledgedAgent, AcknowledgedState},
-    object_limit::ObjectUsage,
+    object_limit::{ObjectOrigin, ObjectUsage},
     queue::{StatusWriteResult, WriteScope},
 };
 use crate::{
     agents::status::{
         commands::RequestedCommands,
+        delay::{awaits_result, reasons_to_write},
         labels::labels,
         minor_change::is_minor_change,
         render::{RenderContext, render},
@@ -119,10 +120,8 @@ impl AgentWrite<'_> {
         if self.object.state == AcknowledgedState::Deleted && !view.is_connected() {
             return Ok(self.finish(view));
         }
-        if !self.reserve_object(view) {
-            return Ok(self.finish(view));
-        }
-        match self.create(view).await {
+        let Some(origin) = self.reserve_object(view) else { return Ok(self.finish(view)) };
+        match self.create(view, origin).await {
             Ok(created) => {
                 *self.object = created;
                 Ok(Continue(()))
@@ -153,7 +152,7 @@ impl AgentWrite<'_> {
         objects.into_iter().max_by_key(|object| (object.claim_epoch(), is_in_place(object)))
     }
 
-    fn reserve_object(&self, view: &AgentView) -> bool {
+    fn reserve_object(&self, view: &AgentView) -> Option<ObjectOrigin> {
         let WriterContext { cache, writer, .. } = self.context;
         let client = view.connection.identity.client_key(view.connection.remote_address.ip());
         let share = ShareUsage {
@@ -161,15 +160,24 @@ impl AgentWrite<'_> {
             namespace: cache.counts(&view.namespace).agents,
         };
         let unmatched = view.fleet().is_none().then(|| cache.counts(&writer.own_namespace).never_matched);
-        writer.quota.lock().reserve(self.uid, ObjectUsage { agents: cache.total(), unmatched, share })
+        let mut quota = writer.quota.lock();
+        if quota.reserve(self.uid, ObjectUsage { agents: cache.total(), unmatched, share }) {
+            return Some(ObjectOrigin::Limit);
+        }
+        let needs_object = view.has_problem && view.fleet().is_some();
+        let taken = cache.counts(&view.namespace).from_reserve;
+        (needs_object && quota.take_from_reserve(self.uid, &view.namespace, taken)).then_some(ObjectOrigin::Reserve)
     }
 
     /// Creates the object in the agent's namespace. If another replica was faster, the next step reads the object.
-    async fn create(&mut self, view: &AgentView) -> Result<AcknowledgedAgent> {
+    async fn create(&mut self, view: &AgentView, origin: ObjectOrigin) -> Result<AcknowledgedAgent> {
         let namespace = &view.namespace;
         let labels = labels(view).into_iter().filter_map(|(label, value)| Some((label.to_owned(), value?)));
         let mut agent = DynamicObject::new(&self.uid.to_string(), &ApiResource::erase::<Agent>(&())).within(namespace);
         agent.metadata.labels = Some(labels.collect());
+        if origin == ObjectOrigin::Reserve {
+            agent.labels_mut().insert(RESERVE_LABEL.into(), "true".into());
+        }
         agent.data = json!({"spec": {}});
         let parameters = PostParams { field_manager: Some(FIELD_MANAGER.into()), ..PostParams::default() };
         let mut created = AcknowledgedAgent::unread(namespace, self.object.highest_claim_epoch());
@@ -202,7 +210,17 @@ impl AgentWrite<'_> {
     /// Moves the object to another namespace. This step creates the new object, the next steps claim it and then delete
     /// the old one.
     async fn relocate(&mut self, view: &AgentView) -> Result<()> {
-        let new = self.create(view).await?;
+        let origin = self.object.origin();
+        if origin == ObjectOrigin::Reserve {
+            let taken = self.context.cache.counts(&view.namespace).from_reserve;
+            if !self.context.writer.quota.lock().take_from_reserve(self.uid, &view.namespace, taken) {
+                return Err(RequestError::Refused(format!(
+                    "namespace {} has used up its reserve of Agents",
+                    view.namespace
+                )));
+            }
+        }
+        let new = self.create(view, origin).await?;
         let mut replaced = mem::replace(self.object, new);
         // The leader deletes the objects of other unfinished moves.
         replaced.replaced = None;
@@ -219,15 +237,21 @@ impl AgentWrite<'_> {
         self.context.writer.component_names.add(view);
         let wanted = self.wanted_status(view);
         let current = self.object.status();
-        if let Some(status) = difference(&current, &wanted) {
-            if self.scope == WriteScope::SkipMinorChange && is_minor_change(&status, &current, &wanted) {
+        if let Some(status) = difference(&current, &wanted)
+            && let Some(changes) = reasons_to_write(&status, &current)
+        {
+            if view.facts.as_ref().is_some_and(|facts| awaits_result(&changes, facts, now().wall)) {
+                self.result = StatusWriteResult::AwaitsResult;
+                return Ok(Break(()));
+            }
+            if self.scope == WriteScope::SkipMinorChange && is_minor_change(&changes, &current, &wanted) {
                 self.result = StatusWriteResult::MinorChangeDeferred;
                 return Ok(Break(()));
             }
             self.object.record_claim(view.claim_number);
             let patch = json!({"metadata": {"resourceVersion": self.object.resource_version}, "status": status});
             // Each tree has about 10 kB, and the heap keeps the peak of all concurrent writes.
-            drop((current, wanted, status));
+            drop((current, wanted, status, changes));
             let stored = self.send_write("Status", api.patch_status(&name, &parameters, &Patch::Merge(patch))).await?;
             self.object.update(stored, view.record.description.as_ref());
         }
@@ -254,6 +278,7 @@ impl AgentWrite<'_> {
         };
         let previous = self.object.previous();
         let mut status = render(view, &previous, context);
+        status.max_delay = self.context.writer.max_delay.lock().map(|minutes| format!("{minutes}m"));
         let Some(spec) = &self.object.spec else { return json!(status) };
         let commands = RequestedCommands { uid: self.uid, spec, now: context.now };
         // The view may not show a denial yet. A denied agent would never get the command.

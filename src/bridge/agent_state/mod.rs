@@ -8,6 +8,7 @@
 //! | whether the agent is admitted | [`Admission`] |
 //! | its earlier instance UIDs | [`UidOrigin`] |
 //! | its fleet and revision | [`AgentAssignment`] |
+//! | what the leader knows about it, and since when it has its revision | [`AgentFacts`] |
 //! | which replica writes its status | [`StatusOwnership`] |
 
 pub mod admission;
@@ -26,14 +27,18 @@ use opamp::{
     InstanceUid,
     heartbeat::Heartbeat,
     memory::Reservation,
-    offers::{CertificateRequests, Offer},
+    offers::{CertificateRequests, Offer, OfferKind},
+    reports::AgentRecord,
     session::{Channel, ConnectionId, Session},
     shares::ShareKey,
     time::Now,
 };
+use opamp_operator_api::{agent::AgentStatus, reasons::AgentReason};
 use opamp_operator_core::{
-    agent_summary::{AgentSummary, RequestsSummary, RevisionSummary},
-    fleets::FleetEntry,
+    agent_facts::{AgentFacts, RevisionFacts},
+    agent_summary::{AgentSummary, RequestsSummary},
+    fleets::{FleetEntry, Received},
+    rollout::progress::OfferProgress,
 };
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -68,6 +73,10 @@ pub struct AgentState {
     pub status: StatusOwnership,
     /// The agent's object in the cache. While there are two objects, the one that will be kept.
     pub object: Option<Arc<AgentSummary>>,
+    /// What the leader is told about the agent. Each decision that changes the agent updates it.
+    pub facts: Option<Arc<AgentFacts>>,
+    /// Reports to an earlier process that the agent has not repeated.
+    pub inherited: Option<Arc<AgentStatus>>,
     /// When the next command in that object is due.
     pub next_command_at: Option<Instant>,
 
@@ -119,6 +128,8 @@ impl AgentState {
             uid_origin,
             status: StatusOwnership::default(),
             object,
+            facts: None,
+            inherited: None,
             next_command_at: None,
             assignment: AgentAssignment::default(),
             suspension: OfferSuspension::None,
@@ -166,7 +177,11 @@ impl AgentState {
 
     /// Makes the client pay for what the agent has reported. The status writer keeps a second copy of it.
     pub fn record_memory(&mut self) {
-        self.memory.record(EMPTY_AGENT_BYTES + 2 * self.session.record().memory_bytes());
+        /// A status with two reports and two failures.
+        const INHERITED_BYTES: usize = 4 << 10;
+        let facts = self.facts.as_ref().map_or(0, |facts| facts.memory_bytes());
+        let inherited = if self.inherited.is_some() { INHERITED_BYTES } else { 0 };
+        self.memory.record(EMPTY_AGENT_BYTES + 2 * self.session.record().memory_bytes() + facts + inherited);
     }
 
     /// Drops what only a connected agent needs, or one whose status must still be written.
@@ -256,8 +271,14 @@ impl AgentState {
     }
 
     /// Returns the last revision that any replica has offered to the agent.
-    pub fn last_offered_revision(&self) -> Option<&RevisionSummary> {
-        self.object.as_deref()?.revision.as_ref()
+    pub fn last_offered_revision(&self) -> Option<&RevisionFacts> {
+        self.object.as_deref()?.facts.revision.as_ref()
+    }
+
+    /// Returns the agent's facts at this replica, or else those in its object.
+    pub fn latest_facts(&self) -> Option<&AgentFacts> {
+        let claimed = self.object.as_ref().filter(|object| object.is_claimed());
+        self.facts.as_deref().or_else(|| Some(&claimed?.facts))
     }
 
     /// Returns whether the agent has no object yet and its client has many agents. The objects of other clients are
@@ -322,6 +343,7 @@ impl AgentState {
             session: &self.session,
             attributes: self.session.record().description.as_ref()?,
             object: self.object.as_deref(),
+            facts: self.latest_facts(),
             fleet: self.admitting_fleet()?,
             revision: self.assignment.offered_revision()?,
             components: self.assignment.files().map_or(&[], |files| &files.components),
@@ -374,4 +396,20 @@ impl AgentState {
     pub fn remote_claim(&self, owner: &HolderIdentity) -> Option<RemoteClaim> {
         RemoteClaim::of(self.object.as_ref()?, owner, self.session.presence()?.since)
     }
+}
+
+/// Returns what an agent with these facts has already got.
+pub fn received<'a>(facts: Option<&'a AgentFacts>, record: &AgentRecord) -> Received<'a> {
+    if let Some(facts) = facts
+        && let Some(revision) = &facts.revision
+    {
+        let reason = facts.config_applied.and_then(|applied| applied.reason);
+        let is_unanswered = matches!(reason, Some(AgentReason::Pending | AgentReason::NoRevision));
+        if is_unanswered || facts.progress == OfferProgress::Unanswered {
+            return Received::Assigned(&revision.hash);
+        }
+        return Received::Answered(&revision.hash);
+    }
+    let report = record.offers[OfferKind::RemoteConfig].report.as_ref();
+    if report.is_some_and(|report| !report.hash.is_empty()) { Received::Unknown } else { Received::Nothing }
 }

@@ -21,7 +21,7 @@ pub fn from_summary(object: &AgentSummary) -> RestoredState {
         let kind = OfferKind::ConnectionSettings;
         restored.reported[kind] = settings.last_reported.as_deref().map(Box::from);
         restored.failed[kind] = settings.failed.as_deref().map(|hash| failure(hash).into());
-        restored.delivered[kind] = settings.offered;
+        restored.delivered[kind] = object.facts.settings.as_ref().and_then(|settings| settings.offered);
     }
     restored
 }

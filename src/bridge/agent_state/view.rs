@@ -37,7 +37,16 @@ impl AgentState {
             return None;
         }
         // It is not decided yet whether the agent may have an object.
-        if self.admission.is_ticket_requested() || self.awaits_second_poll {
+        if self.awaits_second_poll {
+            return None;
+        }
+        self.describe(own_namespace)
+    }
+
+    /// Returns the current view, whichever replica owns the status.
+    pub fn describe(&self, own_namespace: &str) -> Option<AgentView> {
+        // It is not decided yet whether the agent may wait for approval.
+        if self.admission.is_ticket_requested() {
             return None;
         }
         let client = self.clients.current()?;
@@ -59,7 +68,16 @@ impl AgentState {
             connection: connection_view(client, presence),
             effective_config: self.effective_config_view(),
             reoffer_granted: self.reoffer_granted(),
+            facts: self.facts.clone(),
+            has_problem: self.has_problem(),
         })
+    }
+
+    /// Returns whether a user will look for the agent.
+    pub fn has_problem(&self) -> bool {
+        let Some(facts) = &self.facts else { return false };
+        let has_update = || self.fleet().is_some_and(|fleet| fleet.attempt_with(facts).is_some());
+        facts.has_problem() || !facts.is_connected() && has_update()
     }
 
     /// Returns the assignment to show, and where. `None` if there is nothing to show yet.

@@ -169,7 +169,7 @@ impl AuthorizationRequest<'_> {
 
     /// Returns whether the agent runs in a known pod and can receive a certificate.
     fn is_bound_to_pod(&self) -> bool {
-        self.objects.iter().any(|object| object.pod().is_some() && object.accepts_connection_settings())
+        self.objects.iter().any(|object| object.pod().is_some() && object.facts.accepts_connection_settings())
     }
 
     /// Returns the objects whose status a replica has written. Any user can create the others.

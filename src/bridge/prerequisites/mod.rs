@@ -15,6 +15,7 @@ use opamp::{
 };
 use opamp_operator_api::{condition::ConditionStatus, reasons::AgentReason};
 use opamp_operator_core::{
+    agent_facts::AgentFacts,
     agent_summary::AgentSummary,
     fleets::{FleetEntry, LoadedRevision},
     revisions::validation::collector_config::RequiredComponent,
@@ -65,6 +66,8 @@ pub struct AssignedAgent<'a> {
     pub session: &'a Session,
     pub attributes: &'a Attributes,
     pub object: Option<&'a AgentSummary>,
+    /// The facts before this decision.
+    pub facts: Option<&'a AgentFacts>,
     pub fleet: &'a FleetEntry,
     pub revision: &'a LoadedRevision,
     /// The components that the agent's files need.
@@ -168,20 +171,20 @@ impl AssignedAgent<'_> {
         Some(reason)
     }
 
-    /// Returns whether the agent comes from a newer revision. Once the status shows the older revision, the reason
-    /// `WaitingForConfig` preserves this for all replicas.
+    /// Returns whether the agent comes from a newer revision. Once its facts have the older revision, the reason
+    /// `WaitingForConfig` preserves this, also for other replicas.
     fn is_rolling_back(&self) -> bool {
-        let Some(from) = self.revision_in_status() else { return false };
+        let Some(facts) = self.facts else { return false };
+        let Some(from) = &facts.revision else { return false };
         let to = self.short_hash();
-        if from != to {
-            return self.fleet.is_rollback(from, &to);
+        if *from.hash != to {
+            return self.fleet.is_rollback(&from.hash, &to);
         }
-        self.object
-            .is_some_and(|object| object.prerequisites[OfferKind::Packages] == Some(AgentReason::WaitingForConfig))
+        facts.prerequisites[OfferKind::Packages] == Some(AgentReason::WaitingForConfig)
     }
 
     fn revision_in_status(&self) -> Option<&str> {
-        Some(&self.object?.revision.as_ref()?.hash)
+        Some(&self.object?.facts.revision.as_ref()?.hash)
     }
 
     fn short_hash(&self) -> String {

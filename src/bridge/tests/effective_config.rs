@@ -72,6 +72,7 @@ impl Bench {
         let credentials = Arc::new(FakeCredentials::default());
         let certificates = CertificateCache::new(&Scope::All);
         let dependencies = BridgeDependencies {
+            changed_agents: Arc::default(),
             fleet_cache: Arc::clone(&fleet_cache),
             agent_cache: index,
             writer,

@@ -19,12 +19,13 @@ use opamp::{
     },
     session::ConnectionId,
 };
+use opamp_operator_core::agent_facts::AgentFacts;
 use opamp_server::{Agents, CloseReason, Connection, ConnectionTransport, Exchange, ServerCertificate, now};
 use prost::Message;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use crate::authentication::principal::Principal;
+use crate::{agent_table::reporter::LocalFacts as _, authentication::principal::Principal};
 
 pub(super) use super::fleets::fleet;
 use opamp_operator_api::{
@@ -66,7 +67,7 @@ pub(super) const MEMORY: usize = 32 << 20;
 pub(super) struct Replica {
     pub(super) bridge: Arc<Bridge>,
     pub(super) server: AgentObjects,
-    fleet_cache: Arc<FleetCache>,
+    pub(super) fleet_cache: Arc<FleetCache>,
     pub(super) index: AgentCache,
     writer: StatusWriter,
     pub(super) credentials: Arc<FakeCredentials>,
@@ -124,6 +125,7 @@ impl Replica {
             fleet_cache: Arc::clone(&fleet_cache),
             agent_cache: index.clone(),
             writer: writer.clone(),
+            changed_agents: Arc::default(),
             effective_configs: texts,
             credentials: Arc::clone(&credentials) as Arc<dyn CredentialVerifier>,
             certificates: certificates.clone(),
@@ -190,6 +192,11 @@ impl Replica {
 
     pub(super) fn status(&self, uid: InstanceUid) -> AgentStatus {
         status(&self.server, uid)
+    }
+
+    /// Returns what the leader is told about an agent.
+    pub(super) fn facts(&self, uid: InstanceUid) -> Option<Arc<AgentFacts>> {
+        self.bridge.facts(uid)
     }
 
     /// Returns the status of a condition (`True`, `False` or `Unknown`) and the reason.

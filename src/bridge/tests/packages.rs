@@ -243,8 +243,12 @@ async fn failed_upgrade_needs_no_offer_to_roll_back_and_a_new_attempt_repeats_it
 
     let mut fleets = edge(&["1", "2", "1", "2"]);
     let Offering::Revisions(revisions) = &mut fleets[0].offering else { panic!("revisions") };
-    revisions.attempt =
-        Some(Arc::new(RolloutAttempt { rollout_epoch: 4, started_at: opamp_server::now().wall, selector: None }));
+    revisions.attempt = Some(Arc::new(RolloutAttempt {
+        rollout_epoch: 4,
+        started_at: opamp_server::now().wall,
+        step: 1,
+        selector: None,
+    }));
     replica.publish(fleets);
     assert!(installer.condition(&replica).await.starts_with("InstallPending"), "the old failure does not count");
     assert_eq!(only_packages(installer.socket.pushed().remove(0)), offer);

@@ -3,17 +3,20 @@
 use std::{sync::Arc, time::Duration};
 
 use opamp::messages::{ComponentHealth, RemoteConfigStatuses as State};
+use opamp_operator_api::{condition::ConditionType, remote_config::TemplateMode};
 use opamp_operator_core::{
+    fixtures::revision,
     fleets::{
-        FleetEntry,
+        Contact, FleetEntry,
         fleet::{Offering, Revisions, RolloutAttempt},
     },
-    rollout::order::Threshold,
+    revisions::revision::ContentOrigin,
+    rollout::{order::Threshold, progress::OfferProgress},
 };
 
 use super::{
     fleets::FleetBuilder as _,
-    harness::{Agent, Replica, advance, fleet, offered, patches},
+    harness::{Agent, Replica, advance, fleet, offered, patches, text},
 };
 
 const MOST: Threshold = Threshold::Below(u64::MAX);
@@ -22,8 +25,12 @@ const MOST: Threshold = Threshold::Below(u64::MAX);
 fn rolling(attempt: i64, epoch: i64, threshold: Threshold) -> Vec<FleetEntry> {
     let edge = fleet("telemetry", "edge");
     let [current, update] = ["current", "update"].map(|text| edge.clone().giving(text).revisions().next().cloned());
-    let attempt =
-        Some(Arc::new(RolloutAttempt { rollout_epoch: attempt, started_at: opamp_server::now().wall, selector: None }));
+    let attempt = Some(Arc::new(RolloutAttempt {
+        rollout_epoch: attempt,
+        started_at: opamp_server::now().wall,
+        step: 1,
+        selector: None,
+    }));
     vec![FleetEntry {
         offering: Offering::Revisions(Revisions { current, update, threshold, rollout_epoch: epoch, attempt }),
         ..edge
@@ -84,4 +91,107 @@ async fn status_counts_restarts_and_remembers_the_health_before_the_revision() {
     replica.settled().await;
     let revision = replica.status(agent.uid).revision.unwrap();
     assert_eq!((revision.restarts, revision.was_unhealthy), (0, true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn facts_show_a_refusal_before_the_agent_has_an_object() {
+    let replica = Replica::alone(rolling(2, 3, MOST));
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    let offer = socket.send_one(&agent.report());
+    assert_eq!(text(&offer).as_deref(), Some("update"), "it takes part in the step");
+    socket.send_one(&agent.about(&offered(&offer).unwrap(), State::Failed, "no such exporter"));
+
+    let OfferProgress::Refused(refusal) = replica.facts(agent.uid).unwrap().progress.clone() else { panic!() };
+    assert_eq!((&*refusal.message, replica.server.list().len()), ("no such exporter", 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn offer_and_its_result_cost_one_write_unless_the_agent_takes_long() {
+    for (seconds, writes) in [(6, 1), (14, 2)] {
+        let replica = Replica::alone(rolling(2, 2, Threshold::NONE));
+        let (socket, mut agent) = (replica.open(), Agent::new());
+        agent.join(&socket);
+        replica.settled().await;
+        replica.requests();
+
+        replica.publish(rolling(2, 3, MOST));
+        let hash = socket.due().iter().find_map(offered).unwrap();
+        socket.send_one(&agent.about(&hash, State::Applying, ""));
+        advance(Duration::from_secs(seconds)).await;
+        socket.send_one(&agent.about(&hash, State::Applied, ""));
+        replica.settled().await;
+        assert_eq!(replica.requests(), patches(writes), "{seconds} s");
+        assert_eq!(replica.condition(agent.uid, ConditionType::ConfigApplied), "True, Applied");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn revision_with_the_same_offer_reaches_the_leader_without_a_write() {
+    let edge = fleet("telemetry", "edge").giving("same");
+    let replica = Replica::alone(vec![edge.clone()]);
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    agent.join(&socket);
+    replica.settled().await;
+    replica.requests();
+
+    let mut renamed = revision("same", ContentOrigin::Inline, TemplateMode::Disabled);
+    renamed.entries[0].name = "renamed".into();
+    let hash = renamed.hash().short();
+    replica.publish(vec![edge.giving_revision(renamed)]);
+    advance(Duration::from_secs(60)).await;
+    assert_eq!(*replica.facts(agent.uid).unwrap().revision.clone().unwrap().hash, hash);
+    assert_eq!((socket.pushed().len(), replica.requests()), (0, patches(0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_that_is_cut_off_offers_the_update_to_no_further_agent() {
+    let replica = Replica::alone(rolling(2, 3, Threshold::All));
+    let (socket, mut updated) = (replica.open(), Agent::new());
+    let update = updated.join(&socket).unwrap();
+    replica.fleet_cache.set_contact(Contact::CutOff);
+    replica.settled().await;
+    assert_eq!(socket.due().iter().find_map(text), None, "it keeps the update");
+
+    let moved = replica.open().send_one(&Agent::new().report_of(&update, State::Applied));
+    assert_eq!(text(&moved), None, "so does an agent from another replica");
+    let (new_socket, mut newcomer) = (replica.open(), Agent::new());
+    assert_eq!(text(&new_socket.send_one(&newcomer.report())).as_deref(), Some("current"));
+
+    replica.fleet_cache.set_contact(Contact::Connected);
+    assert_eq!(new_socket.due().iter().find_map(text).as_deref(), Some("update"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_leaves_with_the_update_is_remembered_until_the_rollout_ends() {
+    let replica = Replica::alone(rolling(2, 2, Threshold::NONE));
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    agent.join(&socket);
+    replica.publish(rolling(3, 4, MOST));
+    socket.due();
+    socket.send_one(&agent.goodbye());
+    replica.settled().await;
+    advance(Duration::from_secs(3_600)).await;
+    assert!(replica.facts(agent.uid).unwrap().said_goodbye());
+
+    replica.publish(rolling(3, 5, Threshold::NONE));
+    advance(Duration::from_secs(60)).await;
+    assert_eq!(replica.facts(agent.uid), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn poll_proves_an_agent_alive_unless_it_may_have_told_another_replica_more() {
+    let replica = Replica::alone(rolling(2, 3, MOST));
+    let mut agent = Agent::new();
+    let hash = offered(&replica.poll(&agent.report())).unwrap();
+    replica.poll(&agent.about(&hash, State::Applied, ""));
+    let uid = agent.uid;
+    let is_heard = async |message| {
+        advance(Duration::from_secs(2)).await;
+        replica.poll(&message);
+        replica.facts(uid).unwrap().session.unwrap().heard_at == opamp_server::now().wall
+    };
+    assert!(is_heard(agent.heartbeat()).await);
+    let _to_another_replica = agent.unhealthy("no route");
+    assert!(!is_heard(agent.heartbeat()).await);
+    assert!(is_heard(agent.report_of(&hash, State::Applied)).await);
 }

@@ -274,7 +274,7 @@ impl AgentUpdate<'_> {
 
     fn is_last_fleet_deleted(&self) -> bool {
         let Some(object) = &self.state.object else { return false };
-        let Some(name) = object.fleet.as_ref().or(object.last_fleet.as_ref()) else { return false };
+        let Some(name) = object.facts.fleet.as_ref().or(object.last_fleet.as_ref()) else { return false };
         self.inputs.fleets.fleet(&object.namespace, name).is_none()
     }
 }

@@ -21,6 +21,7 @@ impl AgentUpdate<'_> {
         let is_ours = |granted: &GrantedCommand| granted.incarnation == self.inputs.settings.owner.incarnation;
         if requests.restart != before.restart && requests.restart.as_ref().is_some_and(is_ours) {
             self.state.session.enqueue(OneTimeMessage::Restart);
+            self.expect_restart();
         }
         self.needs_push |= *requests != before;
     }

@@ -9,7 +9,7 @@ use opamp::{
     violation::Violation,
 };
 
-use super::{AgentUpdate, certificate_requests::ParsedRequest};
+use super::{AgentUpdate, certificate_requests::ParsedRequest, facts::Heard};
 use crate::{
     agents::{retention::valid_object, writer::queue::Urgency},
     bridge::{
@@ -55,12 +55,14 @@ impl AgentUpdate<'_> {
     fn pass_to_session(&mut self, client: &AgentClient, mut inbound: Inbound) -> ProcessedMessage {
         let phase = SupervisorPhase::of(&inbound.message);
         let has_components = inbound.message.available_components.is_some();
+        let is_full = inbound.message.agent_description.is_some();
         inbound.remote = Some(client.connection.remote);
         let processed = self.state.session.receive(inbound, client.channel(), self.now);
         if has_components {
-            self.state.session.share_component_names(|names| self.inputs.component_names.lock().intern(names));
+            self.state.session.share_component_names(|names| self.inputs.shared_texts.lock().intern(names));
         }
         if processed.is_from_agent() {
+            self.heard = if is_full { Heard::FullReport } else { Heard::Message };
             self.follow_connection(Some(client));
             self.state.suspension.follow_supervisor(phase, self.now.instant);
         } else {

@@ -10,6 +10,7 @@
 //! | `effective_config` | when the agent's effective configuration is stored or requested |
 //! | `certificate_requests` | certificate requests |
 //! | `commands` | what users request in the spec of the agent |
+//! | `facts` | what the leader is told about the agent |
 //! | `objects` | changes in the cluster, and claims of other replicas |
 
 mod access;
@@ -18,6 +19,7 @@ pub mod certificate_requests;
 mod commands;
 mod connection;
 mod effective_config;
+mod facts;
 mod messages;
 mod objects;
 mod offers;
@@ -33,7 +35,7 @@ use opamp::{
 use opamp_operator_core::fleets::offers::remote_config::AgentFiles;
 use opamp_server::CloseReason;
 
-use self::connection::ConnectionPeriod;
+use self::{connection::ConnectionPeriod, facts::Heard};
 use super::{
     actions::{AgentAction, AgentActions},
     agent_state::AgentState,
@@ -55,6 +57,10 @@ pub struct AgentUpdate<'a> {
     period: Option<ConnectionPeriod>,
     /// How urgently the status must be written, if at all.
     urgency: Option<Urgency>,
+    /// Whether the facts may have changed, although the status needs no write.
+    needs_facts: bool,
+    /// What the agent has sent for this decision.
+    heard: Heard,
     /// Whether the session may have something new to send.
     needs_push: bool,
     /// The files that the bridge has rendered for this decision.
@@ -73,6 +79,8 @@ impl<'a> AgentUpdate<'a> {
             sender,
             now: inputs.now,
             urgency: None,
+            needs_facts: false,
+            heard: Heard::Nothing,
             needs_push: false,
             rendered: None,
             actions: AgentActions::default(),
@@ -81,6 +89,7 @@ impl<'a> AgentUpdate<'a> {
 
     /// Ends the decision and returns its actions.
     pub fn finish(mut self) -> AgentActions {
+        self.update_facts();
         self.schedule_commands();
         self.state.record_memory();
         self.state.clients.retain_known_to(&self.state.session);
@@ -111,8 +120,13 @@ impl<'a> AgentUpdate<'a> {
         if !self.state.status.is_ours() {
             return None;
         }
+        // Its problems come before its other changes, but not before the agents of other clients.
         if self.state.has_low_priority(self.inputs.client_size) {
-            return Some(Urgency::Other);
+            return Some(if self.state.has_problem() { Urgency::Connection } else { Urgency::Other });
+        }
+        // The update may be the reason why the agent has left.
+        if urgency == Urgency::Connection && self.state.has_problem() {
+            return Some(Urgency::Failure);
         }
         Some(urgency)
     }

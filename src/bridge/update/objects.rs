@@ -4,15 +4,17 @@ use std::{slice, sync::Arc};
 
 use opamp::{
     offers::Offer,
-    session::{Channel, OneTimeMessage, RestoredState, Session},
+    session::{Channel, OneTimeMessage, Session},
 };
-use opamp_operator_core::agent_summary::{AgentSummary, RevisionSummary};
+use opamp_operator_api::agent::AgentStatus;
+use opamp_operator_core::agent_summary::AgentSummary;
 
 use super::AgentUpdate;
 use crate::{
-    agents::{retention::valid_object, writer::queue::Urgency},
+    agents::{retention::valid_object, status::facts::inherited_reports, writer::queue::Urgency},
     bridge::{
         actions::AgentAction,
+        agent_state::restored,
         authorize::AuthorizationError,
         disconnect::DisconnectReason,
         status_owner::{ConflictResolution, RemoteClaim, is_written_by},
@@ -50,6 +52,7 @@ impl AgentUpdate<'_> {
             // The object was deleted, so the writer creates it again.
             if previous.is_some() {
                 self.write(Urgency::Other);
+                self.forget_facts_if_released();
             }
             return;
         };
@@ -58,7 +61,6 @@ impl AgentUpdate<'_> {
         }
         if is_written_by(object, &self.inputs.settings.owner) {
             self.send_granted(previous, object);
-            self.reoffer_in_new_attempt(previous, object);
         }
         if let Some(urgency) = self.urgency_of_change(previous, object) {
             self.write(urgency);
@@ -82,30 +84,16 @@ impl AgentUpdate<'_> {
         Some(Urgency::Other)
     }
 
-    /// Offers once more what failed before this attempt of a rollout, as soon as the status shows the attempt.
-    fn reoffer_in_new_attempt(&mut self, previous: Option<&AgentSummary>, object: &AgentSummary) {
-        let Some(revision) = &object.revision else { return };
-        let before = previous.and_then(|previous| previous.revision.as_ref());
-        if before.is_some_and(|before| has_same_rollout_epoch(before, revision)) {
-            return;
-        }
-        let Some(fleet) = self.state.fleet() else { return };
-        let Some(attempt) = fleet.attempt_of(&revision.hash) else { return };
-        let started_at = attempt.started_at;
-        // Include a configuration that still waits for its prerequisites.
-        let remote_config = self.state.assignment.offer(Some(revision)).remote_config;
-        let offer = Offer { remote_config, ..self.state.offer() };
-        self.needs_push |= self.state.session.reoffer_failed_before(started_at, &offer);
-    }
-
     /// Handles the status that the writer has read before its first write. The watch may not have delivered it yet.
-    pub fn restore(&mut self, object: &Arc<AgentSummary>, restored: RestoredState) {
+    pub fn restore(&mut self, object: &Arc<AgentSummary>, status: &AgentStatus) {
         if self.belongs_to_other_identity(object) {
             self.leave_uid_to_its_owner();
             return;
         }
         self.state.status.mark_read();
-        self.state.session.restore(restored);
+        self.state.session.restore(restored::from_status(status, object));
+        self.state.inherited = inherited_reports(status, self.state.session.record());
+        self.needs_facts = true;
         self.state.assignment.invalidate();
         self.resolve_conflict(object, None);
         self.refresh();
@@ -169,8 +157,4 @@ impl AgentUpdate<'_> {
     pub fn release_status(&mut self, claim_number: u64) {
         self.state.status.release(claim_number, self.state.session.channel(), self.now.instant);
     }
-}
-
-fn has_same_rollout_epoch(one: &RevisionSummary, other: &RevisionSummary) -> bool {
-    one.fleet_uid == other.fleet_uid && one.rollout_epoch == other.rollout_epoch
 }

@@ -13,6 +13,7 @@ use crate::{
     agents::writer::queue::Urgency,
     bridge::{
         actions::AgentAction,
+        agent_state::received,
         assignment::{AssignmentSource, AssignmentUpdate, DesiredConnectionSettings},
         connection_settings::{AgentSettings, SettingsRecipient},
         pending_approvals::ApprovalTicket,
@@ -68,8 +69,9 @@ impl AgentUpdate<'_> {
             client: client.principal.as_ref().into(),
             attributes: state.session.record().description.as_ref(),
             namespace: object.map(|object| &*object.namespace),
+            received: received(state.facts.as_deref(), state.session.record()),
         };
-        let last_offered = object.and_then(|object| object.revision.as_ref());
+        let last_offered = object.and_then(|object| object.facts.revision.as_ref());
         let source = AssignmentSource {
             fleets: &self.inputs.fleets,
             rendered: self.rendered.as_ref(),

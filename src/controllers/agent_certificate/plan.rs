@@ -123,7 +123,7 @@ impl CertificatePlanner<'_> {
         if !is_admitted || has_unsigned_key {
             return;
         }
-        let Some(name) = &agent.fleet else { return };
+        let Some(name) = &agent.facts.fleet else { return };
         let Some(fleet) = self.fleets.fleet(&agent.namespace, name) else { return };
         let Some(settings) = certificate_settings(fleet) else { return };
         let needs_key = match best {
@@ -184,18 +184,18 @@ impl CertificatePlanner<'_> {
         secrets: &[Arc<AgentCertificate>],
         fleet: &FleetEntry,
     ) -> Option<Timestamp> {
-        let can_receive_key = agent.accepts_connection_settings() && agent.is_connected() && is_loaded(fleet);
+        let can_receive_key = agent.facts.accepts_connection_settings() && agent.is_connected() && is_loaded(fleet);
         let has_own_key = secrets.iter().any(|secret| secret.origin == KeyOrigin::Agent);
         if has_own_key || !can_receive_key {
             return None;
         }
         // Until the rollout reaches the agent, its replica stores none of its CSRs.
-        let revision = agent.revision.as_ref()?;
+        let revision = agent.facts.revision.as_ref()?;
         let is_of_previous_fleet = *revision.fleet_uid != *fleet.uid;
         if is_of_previous_fleet || issues_no_certificates(&revision.hash, fleet) {
             return None;
         }
-        let agent_since = agent.connected.as_ref().map(|connected| connected.since).max(agent.accepted_since)?;
+        let agent_since = agent.facts.connected.as_ref().map(|connected| connected.since).max(agent.accepted_since)?;
         // After a crash, the status still says "connected", but the agent needs time to return and repeat its CSR.
         let since = agent_since.max(revision.undisturbed_since).max(self.leader_since);
         Some(saturating_add(since, CSR_TIMEOUT))
@@ -247,7 +247,7 @@ fn issues_no_certificates(hash: &str, fleet: &FleetEntry) -> bool {
 }
 
 fn is_of_current_fleet(secret: &AgentCertificate, agent: &AgentSummary) -> bool {
-    agent.fleet.as_deref().is_none_or(|fleet| secret.fleet == fleet)
+    agent.facts.fleet.as_deref().is_none_or(|fleet| secret.fleet == fleet)
 }
 
 /// Returns whether the agent last connected with this certificate.

@@ -134,7 +134,7 @@ impl<'a> CertificateReconciler<'a> {
         if steps.is_empty() {
             return look_again.map(|time| saturating_duration(now, time).min(MAX_DELAY));
         }
-        let fleet = observed.object.as_ref().and_then(|object| object.fleet.as_deref());
+        let fleet = observed.object.as_ref().and_then(|object| object.facts.fleet.as_deref());
         let _turn = self.wait_for_turn(ObjectKey::new(&*agent.namespace, fleet.unwrap_or_default())).await;
         // The wait can take minutes, so the first plan may be outdated.
         let ca = current_ca();

@@ -9,10 +9,12 @@ use std::{
 
 use jiff::Timestamp;
 use opamp::InstanceUid;
-use opamp_operator_api::{ObjectKey, agent::Access};
+use opamp_operator_api::{
+    ObjectKey, agent::Access, agent_fleet::EffectiveConfigDetail, enrollment::Approval, identity::Identity,
+};
 use opamp_operator_core::{
     agent_summary::{Acceptance, AgentSummary},
-    fleets::{FleetEntry, FleetSnapshot, fleet::Offering},
+    fleets::{AssignmentInput, EnrollingClient, FleetEntry, FleetSnapshot, Received, fleet::Offering},
 };
 
 use crate::{
@@ -32,6 +34,9 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long an agent is disconnected before the leader looks for its pod, and the time between two checks. An agent
 /// with a persistent volume can return in another pod.
 const POD_CHECK_DELAY: Duration = Duration::from_secs(120);
+
+/// How long an object from a reserve stays at least after the problem of its agent is over.
+const RECOVERY_PERIOD: jiff::SignedDuration = jiff::SignedDuration::from_mins(1);
 
 /// A cleanup task.
 #[derive(Clone, Debug, PartialEq)]
@@ -109,14 +114,20 @@ impl CleanupPlanner {
     pub fn update_matching_rules(&mut self, fleets: &FleetSnapshot, agents: &[Arc<AgentSummary>]) {
         let mut rules: BTreeMap<String, Vec<FleetEntry>> = BTreeMap::new();
         for fleet in fleets.iter() {
-            let rule = FleetEntry { offering: Offering::NoRevision, credentials: None, ..(**fleet).clone() };
+            let rule = FleetEntry {
+                offering: Offering::NoRevision,
+                credentials: None,
+                history: Vec::new(),
+                ..(**fleet).clone()
+            };
             rules.entry(fleet.namespace.clone()).or_default().push(rule);
         }
         let previous = self.rules.take();
         let has_changed =
             |namespace: &str| previous.as_ref().is_none_or(|previous| previous.get(namespace) != rules.get(namespace));
         let affected = agents.iter().filter(|agent| is_disconnected(agent) && has_changed(&agent.namespace));
-        self.needs_matching.extend(affected.map(|agent| key(agent)));
+        let outdated = affected.filter(|agent| would_match_differently(agent, fleets));
+        self.needs_matching.extend(outdated.map(|agent| key(agent)));
         self.rules = Some(rules);
     }
 
@@ -233,6 +244,57 @@ impl CleanupPlanner {
     }
 }
 
+/// Returns whether these fleets would change the status of a disconnected agent. The summary tells, so the others cost
+/// no read.
+fn would_match_differently(agent: &AgentSummary, fleets: &FleetSnapshot) -> bool {
+    if agent.is_denied() {
+        return false;
+    }
+    let Some(identity) = agent.identity.as_deref().and_then(Identity::parse) else { return false };
+    let input = AssignmentInput {
+        uid: agent.uid,
+        client: EnrollingClient::recorded(&identity),
+        attributes: Some(&agent.facts.attributes),
+        namespace: Some(&agent.namespace),
+        received: Received::Unknown,
+    };
+    let selected = fleets.select(&input).ok().map(|(fleet, _)| fleet);
+    let Some(fleet) = selected.filter(|fleet| fleet.namespace == *agent.namespace) else {
+        return agent.facts.fleet.is_some() || agent.is_pending();
+    };
+    let needs_approval = agent.access.is_none() && fleet.enrollment.approval == Approval::Manual;
+    let shows_too_much = match fleet.effective_config {
+        EffectiveConfigDetail::None => agent.has_effective_config_hash,
+        EffectiveConfigDetail::Hash => agent.effective_config.is_some(),
+        EffectiveConfigDetail::Stored => false,
+    };
+    agent.facts.fleet.as_deref() != Some(&fleet.name) || needs_approval != agent.is_pending() || shows_too_much
+}
+
+/// Returns the deletions that make room in a full reserve, for the next agents with a problem.
+pub fn returns_to_reserve(
+    agents: &[Arc<AgentSummary>],
+    is_reserve_full: impl Fn(&str) -> bool,
+    fleets: &FleetSnapshot,
+    now: Timestamp,
+) -> Vec<CleanupTask> {
+    let unneeded = agents.iter().filter(|agent| agent.is_from_reserve && !needs_reserve(agent, fleets, now));
+    let due = unneeded.filter(|agent| is_reserve_full(&agent.namespace));
+    due.map(|agent| CleanupTask::Delete(Arc::clone(agent))).collect()
+}
+
+/// Returns whether an object from a reserve still shows a problem, or now holds more than that.
+fn needs_reserve(agent: &AgentSummary, fleets: &FleetSnapshot, now: Timestamp) -> bool {
+    if agent.access.is_some() || agent.certificate.is_some() || agent.predecessor.is_some() || agent.is_terminating {
+        return true;
+    }
+    let facts = &agent.facts;
+    let has_problem = if facts.is_connected() { facts.has_problem() } else { fleets.rollout_needs(facts) };
+    let conditions = [facts.connected, facts.healthy, facts.config_applied].into_iter().flatten();
+    let changed_at = conditions.map(|condition| condition.since).chain(agent.created).max();
+    has_problem || changed_at.is_none_or(|changed_at| now.duration_since(changed_at) < RECOVERY_PERIOD)
+}
+
 /// Returns whether a revocation of the agent's predecessor needs this object to find a certificate or a further agent.
 fn passes_on_revocations(agent: &AgentSummary, predecessors: &BTreeSet<InstanceUid>, now: Timestamp) -> bool {
     if agent.predecessor.is_none() {
@@ -257,7 +319,7 @@ fn expires_with_pod(
 /// Returns whether a session has claimed the agent before and the agent is not connected now. The leader may then write
 /// its status.
 fn is_disconnected(agent: &AgentSummary) -> bool {
-    agent.connected.as_ref().is_some_and(|connected| !connected.is_true())
+    agent.facts.connected.as_ref().is_some_and(|connected| !connected.is_true())
 }
 
 /// Returns whether a user has made a decision about the agent that its status does not show yet.
@@ -316,6 +378,26 @@ mod tests {
 
     fn agents(all: impl IntoIterator<Item = Value>) -> Vec<Arc<AgentSummary>> {
         AgentCache::with_agents(all).all()
+    }
+
+    #[test]
+    fn full_reserve_takes_back_only_objects_that_show_no_problem_and_no_decision() {
+        let from_reserve = |number| {
+            let mut agent = agent(number, "telemetry", "True", 1);
+            agent["metadata"]["labels"] = json!({"opamp.dev/reserve": "true"});
+            agent
+        };
+        let (mut unhealthy, mut denied) = (from_reserve(2), from_reserve(3));
+        let health =
+            json!({"type": "Healthy", "status": "False", "reason": "Any", "message": "", "lastTransitionTime": SINCE});
+        unhealthy["status"]["conditions"].as_array_mut().unwrap().push(health);
+        denied["spec"]["access"] = "Denied".into();
+        let agents = agents([from_reserve(1), unhealthy, denied, agent(4, "telemetry", "True", 1)]);
+        let fleets = snapshot(&[("telemetry", "edge", 0)], 1);
+
+        let tasks = returns_to_reserve(&agents, |_| true, &fleets, NOW);
+        assert!(matches!(&tasks[..], [CleanupTask::Delete(agent)] if agent.uid == agents[0].uid));
+        assert!(returns_to_reserve(&agents, |_| false, &fleets, NOW).is_empty());
     }
 
     fn snapshot(fleets: &[(&str, &str, i32)], generation: u64) -> FleetSnapshot {

@@ -23,24 +23,23 @@ use opamp_operator_api::{
 };
 use opamp_operator_core::{agent_summary::AgentSummary, merge_patch::serialized_difference};
 use opamp_server::now;
-use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::{
     disconnected_status::status_of_disconnected,
-    plan::{CleanupPlanner, CleanupTask, DueCleanup},
+    plan::{CleanupPlanner, CleanupTask, DueCleanup, returns_to_reserve},
 };
 use crate::{
-    agents::retention::{RetentionPeriod, shortened_near_limit},
+    agents::{
+        retention::{RetentionPeriod, shortened_near_limit},
+        writer::object_limit::RESERVE_PER_NAMESPACE,
+    },
     controllers::{
         apply::{delete, patch_status},
         context::{Context, LeaderContext},
     },
-    kubernetes::{
-        RequestError,
-        leases::{HolderIdentity, ReplicaLiveness, heartbeat::watch_replicas},
-    },
+    kubernetes::{RequestError, leases::HolderIdentity},
 };
 
 /// Delay after a round without tasks.
@@ -55,29 +54,39 @@ const MAX_CONCURRENT_TASKS: usize = 8;
 /// Runs the controller until the future is dropped. A change of a fleet starts the next round at once.
 pub async fn run(context: &LeaderContext) {
     let replica = &context.replica;
-    let liveness = Mutex::default();
-    let rounds = async {
-        let mut planner = CleanupPlanner::default();
-        let mut fleets = replica.fleet_cache.generation();
-        loop {
-            let due = plan_round(&mut planner, &mut liveness.lock(), context);
-            let delay = if due.tasks.is_empty() { IDLE_DELAY } else { BUSY_DELAY };
-            apply(due, &mut planner, replica).await;
-            let _ = timeout(delay, fleets.changed()).await;
-        }
-    };
-    tokio::join!(rounds, watch_replicas(&liveness, &replica.watch_client, &replica.namespace));
+    let mut planner = CleanupPlanner::default();
+    let mut fleets = replica.fleet_cache.generation();
+    loop {
+        let due = plan_round(&mut planner, context);
+        let delay = if due.tasks.is_empty() { IDLE_DELAY } else { BUSY_DELAY };
+        apply(due, &mut planner, replica).await;
+        let _ = timeout(delay, fleets.changed()).await;
+    }
 }
 
-fn plan_round(planner: &mut CleanupPlanner, liveness: &mut ReplicaLiveness, context: &LeaderContext) -> DueCleanup {
+fn plan_round(planner: &mut CleanupPlanner, context: &LeaderContext) -> DueCleanup {
     let now = now().instant;
     let agents = context.replica.agents.all();
+    let mut liveness = context.replica.replicas.lock();
     if !liveness.is_listed() {
         liveness.restart_observation(now);
     }
     planner.update_matching_rules(&context.replica.fleet_cache.load(), &agents);
     let retention = |agent: &AgentSummary| retention_period(agent, agents.len(), context);
-    let mut due = planner.due_tasks(&agents, liveness, retention, (now, Timestamp::now()));
+    let mut due = planner.due_tasks(&agents, &mut liveness, retention, (now, Timestamp::now()));
+    drop(liveness);
+    // In a large fleet, an object may not show yet that its agent is back. Its new replica will write it.
+    due.tasks.retain(
+        |task| !matches!(task, CleanupTask::UpdateStatus(agent) if context.replica.table.is_connected(agent.uid)),
+    );
+    let is_reserve_full =
+        |namespace: &str| context.replica.agents.counts(namespace).from_reserve >= RESERVE_PER_NAMESPACE;
+    due.tasks.extend(returns_to_reserve(
+        &agents,
+        is_reserve_full,
+        &context.replica.fleet_cache.load(),
+        Timestamp::now(),
+    ));
     // Until all Secrets are listed, it is unknown which of them are unused.
     if let Some(stored) = context.replica.effective_configs.stored() {
         let named: HashSet<(&str, &str)> =
@@ -98,12 +107,16 @@ fn retention_period(agent: &AgentSummary, objects: usize, context: &LeaderContex
         // The leader cannot read the fleet.
         return RetentionPeriod::Always;
     }
-    let name = agent.fleet.as_ref().or(agent.last_fleet.as_ref());
+    let is_back = context.replica.table.is_connected(agent.uid);
+    if is_back || context.replica.fleet_cache.load().rollout_needs(&agent.facts) {
+        return RetentionPeriod::Always;
+    }
+    let name = agent.facts.fleet.as_ref().or(agent.last_fleet.as_ref());
     let fleet = name.and_then(|name| context.fleets.store.get(&ObjectRef::new(name).within(&agent.namespace)));
     // An update may have disconnected the agent. The rollout and the user who investigates it need the object.
     let has_update = fleet.as_ref().is_some_and(|fleet| has_unfinished_update(agent, fleet));
     let configured = fleet.map_or_else(|| Retention::default().period(), |fleet| fleet.spec.retention.period());
-    let period = if has_update && !agent.said_goodbye() {
+    let period = if has_update && !agent.facts.said_goodbye() {
         RetentionPeriod::Always
     } else {
         configured.map_or(RetentionPeriod::Always, RetentionPeriod::For)
@@ -114,7 +127,7 @@ fn retention_period(agent: &AgentSummary, objects: usize, context: &LeaderContex
 /// Returns whether the agent was offered an update that has not become the current revision of its fleet.
 fn has_unfinished_update(agent: &AgentSummary, fleet: &AgentFleet) -> bool {
     let Some(status) = &fleet.status else { return false };
-    let Some(revision) = &agent.revision else { return false };
+    let Some(revision) = &agent.facts.revision else { return false };
     status.update_revision != status.current_revision && status.update_revision.as_deref() == Some(&*revision.hash)
 }
 

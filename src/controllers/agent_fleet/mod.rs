@@ -4,6 +4,7 @@
 //! and writes it.
 
 mod enrollment_faults;
+pub(super) mod members;
 mod reconcile;
 
 pub(super) use reconcile::run;

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::{Stream, StreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, ResourceExt as _, api::PostParams, runtime::controller::Action};
@@ -16,11 +16,11 @@ use opamp_operator_api::{
     FIELD_MANAGER, ObjectKey, agent_fleet::AgentFleet, reasons::FleetReason, rollout::RolloutPhase,
 };
 use opamp_operator_core::{
-    agent_summary::AgentSummary,
+    agent_facts::AgentFacts,
     fleets::{
         LoadedRevision,
         commit::next_commit,
-        counters::group_by_fleet,
+        counters::UnchangedOffers,
         credentials::{self, CredentialsPlan, CredentialsSecretChange, ObservedCredentials, StoredCredentials},
         fleet::RevisionReferences,
         plan::{AgentFleetPlan, ObservedFleetState, plan},
@@ -33,13 +33,19 @@ use opamp_operator_core::{
         revision::{Revision, RevisionHash},
         revision_secret::{MAX_STORED, canonical_form, revision_secret_name},
     },
-    rollout::affected_agents::{AffectedAgent, RevisionComparison},
+    rollout::{
+        affected_agents::{AffectedAgent, RevisionComparison},
+        planner::{is_aborted, may_roll_back},
+    },
 };
 use opamp_server::work::{off_runtime, without_stalling};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::WatchStream;
 
-use super::enrollment_faults::{client_ca_fault, issuer_fault};
+use super::{
+    enrollment_faults::{client_ca_fault, issuer_fault},
+    members,
+};
 use crate::{
     controllers::{
         apply::{delete, update_status},
@@ -50,15 +56,17 @@ use crate::{
     kubernetes::RequestError,
 };
 
-/// Minimum time between two passes over all Agents.
-const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
-/// The same during a rollout, which must stop within 2 s of an agent's report.
-const ROLLOUT_MEMBERS_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before the operator tries again to store a Secret that the API server has refused.
 const STORAGE_RETRY: Duration = Duration::from_secs(30);
 
 /// How long one reconcile renders templates for the members of its fleet.
 const COMPARISON_SLICE: Duration = Duration::from_millis(500);
+/// How long after the end of a rollout replicas may still assign the previous revision.
+const ASSIGNMENT_DELAY: Duration = Duration::from_secs(10);
+
+/// Planning for one member takes about as long as parsing this many bytes.
+const BYTES_PER_MEMBER: usize = 16;
+
 const NAME_TAKEN: &str = "it exists, but its content is not from the operator; delete it";
 
 /// Runs the controller until the future is dropped.
@@ -71,22 +79,7 @@ pub async fn run(context: &Arc<LeaderContext>) {
     let offers = WatchStream::new(replica.fleet_cache.generation()).map(drop);
     let all_fleets = stream::select(stream::select(client_cas, issuers), offers)
         .map(move |()| store.state().iter().map(|fleet| ObjectKey::of(&**fleet)).collect());
-    context.fleets.run(stream::select(all_fleets, update_members(Arc::clone(context))), reconcile, context).await;
-}
-
-/// Keeps the members of all fleets up to date. Yields the fleets whose members have changed.
-fn update_members(context: Arc<LeaderContext>) -> impl Stream<Item = Vec<ObjectKey>> {
-    WatchStream::new(context.replica.agents.generation()).flat_map(move |_| {
-        let members = Arc::new(group_by_fleet(context.replica.agents.all()));
-        let previous = context.members.swap(Arc::clone(&members));
-        let changed = members.keys().chain(previous.keys()).filter(|fleet| members.get(fleet) != previous.get(fleet));
-        context.comparisons.lock().retain(|fleet, _| members.contains_key(fleet));
-        let rolling = context.fleets.store.find(|fleet| fleet.rollout_phase() == RolloutPhase::Progressing);
-        let interval = if rolling.is_some() { ROLLOUT_MEMBERS_INTERVAL } else { MEMBERS_INTERVAL };
-        // The stream waits after each pass, and the changes in the meantime cause only one further pass.
-        let pause = stream::once(sleep(interval)).map(|()| Vec::new());
-        stream::iter([changed.cloned().collect()]).chain(pause)
-    })
+    context.fleets.run(stream::select(all_fleets, members::follow(Arc::clone(context))), reconcile, context).await;
 }
 
 async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> ReconcileResult {
@@ -98,10 +91,18 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
     let key = &inputs.object;
     let replica = &context.replica;
-    let now = Timestamp::now();
-    let members = context.members.load_full();
-    let members = members.get(key).map_or(&[][..], Vec::as_slice);
-    let affected = affected_agents(&fleet, &offer, members, &context).await?;
+    let now = opamp_server::now().wall;
+    let all = context.members.load_full();
+    let members = all.of(key);
+    // A plan for a large fleet takes long, so the leader makes none that it could not write.
+    if !may_roll_back(&fleet, all.refusals(key)) {
+        context.fleets.check_write_interval(key)?;
+    }
+    // An abort does not depend on the members, so it does not wait until their templates are rendered.
+    let affected = if is_aborted(&fleet) { None } else { affected_agents(&fleet, &offer, members, &context).await? };
+    let unchanged = unchanged_offers(key, &context);
+    // Far from the limit, an agent lacks its object only for a moment.
+    let is_limited = replica.agents.total() >= replica.max_agents / 2;
     let observed = ObservedFleetState {
         inputs: &revision,
         commit: commit.as_deref(),
@@ -110,18 +111,22 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         members,
         affected: affected.as_deref(),
         leading_since: context.leading_since,
-        reached_object_limit: (replica.agents.total() >= replica.max_agents).then_some(replica.max_agents),
+        unchanged: unchanged.as_deref(),
+        news: &all.news,
+        without_object: if is_limited { all.without_object(key) } else { 0 },
         enrollment: &enrollment_faults(&fleet, &revision, &offer, &context),
         policy: &replica.policy,
     };
-    let (plan, deadline) = plan(&fleet, &observed, now);
+    let (plan, deadline) = without_stalling(members.len() * BYTES_PER_MEMBER, || plan(&fleet, &observed, now));
     if !plan.rolls_back() {
         context.fleets.check_write_interval(key)?;
     }
     if plan == AgentFleetPlan::default() {
         context.fleets.mark_reported(&fleet);
-        let delay = deadline.and_then(|deadline| Duration::try_from(deadline.duration_since(now)).ok());
-        return Ok(Action::requeue(delay.unwrap_or(RESYNC_INTERVAL).min(RESYNC_INTERVAL)));
+        let until =
+            |deadline: Timestamp| Duration::try_from(deadline.duration_since(all.news.until)).unwrap_or_default();
+        let delay = deadline.map_or(RESYNC_INTERVAL, until);
+        return Ok(Action::requeue(delay.clamp(members::pause_for(members.len()), RESYNC_INTERVAL)));
     }
     finish(&fleet, apply(&fleet, plan, &context).await, &context)
 }
@@ -174,7 +179,7 @@ fn finish(fleet: &AgentFleet, result: Result<(), ReconcileError>, context: &Lead
 async fn affected_agents(
     fleet: &AgentFleet,
     offer: &ObservedOffer,
-    members: &[Arc<AgentSummary>],
+    members: &[Arc<AgentFacts>],
     context: &LeaderContext,
 ) -> Result<Option<Vec<AffectedAgent>>, ReconcileError> {
     let Some(mut comparison) = comparison(fleet, offer, context) else { return Ok(None) };
@@ -187,11 +192,24 @@ async fn affected_agents(
         (affected, comparison)
     };
     let (affected, comparison) = spawn_blocking(compare).await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)));
+    if let Some(affected) = &affected
+        && let (Some(current), update) = comparison.revisions()
+    {
+        let unchanged = Arc::new(UnchangedOffers::new([current, update], affected));
+        context.unchanged_offers.lock().insert(ObjectKey::of(fleet), (unchanged, tokio::time::Instant::now()));
+    }
     context.comparisons.lock().insert(ObjectKey::of(fleet), comparison);
     if affected.is_none() {
         return Err(ReconcileError::Postponed(Duration::ZERO));
     }
     Ok(affected)
+}
+
+/// Returns the members that the last change of a fleet does not affect, until all replicas have assigned it.
+fn unchanged_offers(fleet: &ObjectKey, context: &LeaderContext) -> Option<Arc<UnchangedOffers>> {
+    let mut all = context.unchanged_offers.lock();
+    all.retain(|_, (_, compared_at)| compared_at.elapsed() < ASSIGNMENT_DELAY);
+    all.get(fleet).map(|(unchanged, _)| Arc::clone(unchanged))
 }
 
 /// Takes the comparison of the revisions in the status, with the results of previous reconciles.

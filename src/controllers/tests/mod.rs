@@ -135,6 +135,9 @@ fn policy() -> Policy {
 /// Returns the context of a replica.
 fn context(client: Client, fleet_cache: Arc<FleetCache>) -> Context {
     let requests = ApiRequests::new(RateLimits::default());
+    let agents = AgentCache::new(&scope(), "opamp-system");
+    let replicas = crate::kubernetes::leases::SharedLiveness::default();
+    let budget = opamp::memory::MemoryBudget::unlimited();
     Context {
         client: client.clone(),
         publisher: Publisher::new(client.clone(), "replica-0"),
@@ -142,7 +145,14 @@ fn context(client: Client, fleet_cache: Arc<FleetCache>) -> Context {
         scope: scope(),
         namespace: "opamp-system".into(),
         policy: policy(),
-        agents: AgentCache::new(&scope(), "opamp-system"),
+        table: crate::agent_table::AgentTable::new(
+            agents.clone(),
+            Arc::clone(&fleet_cache),
+            Arc::clone(&replicas),
+            budget,
+        ),
+        replicas,
+        agents,
         fleet_cache,
         effective_configs: Store::new(Scope::All, requests.clone()),
         metrics: super::ControllerMetrics::default(),

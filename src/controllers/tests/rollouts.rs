@@ -79,3 +79,27 @@ async fn connection_settings_are_not_observed_before_their_fleets() {
     world.run_for(Duration::from_secs(40)).await;
     assert_eq!(world.conditions(SETTINGS), ["Ready=True Valid"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn abort_overtakes_the_reconciles_of_other_fleets() {
+    let (world, _) = updated().await;
+    world.context.agents.relist([member(1)]);
+    world.run_for(Duration::from_secs(5)).await;
+    edit(&world, BASE, "files", json!([{"name": "a", "body": "third"}])).await;
+    // Five at a time, these need 40 s.
+    world.server.whenever(|request| request.verb == Verb::Create, Reaction::Delay(Duration::from_secs(2)));
+    for number in 0..100 {
+        let mut other = fleet_with_base(None);
+        other["metadata"]["name"] = json!(format!("other-{number}"));
+        other["metadata"]["uid"] = json!(format!("{number:08}-0000-0000-0000-000000000000"));
+        world.apply(&format!("{FLEET}-{number}"), other);
+    }
+    world.run_for(Duration::from_secs(8)).await;
+
+    let mut aborted = world.object(FLEET);
+    let command = format!("abort-{}", aborted["status"]["rollout"]["attempt"]);
+    aborted["metadata"]["annotations"] = json!({"opamp.dev/rollout": command});
+    world.apply(FLEET, aborted);
+    world.run_for(Duration::from_millis(500)).await;
+    assert_eq!(world.conditions(FLEET)[0], "Ready=False RolloutAborted");
+}

@@ -1,10 +1,11 @@
-//! The heartbeat of one replica: a Lease that it renews. The leader uses these Leases to find replicas that are gone.
+//! The heartbeat of one replica: a Lease that it renews. With these Leases, replicas find each other, and the
+//! leader finds replicas that are gone.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use futures::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::{Api, Client, ResourceExt as _};
+use kube::{Api, Client};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -21,6 +22,9 @@ use crate::kubernetes::{Kept, WatchClient, watch::or_empty, watch_config};
 const ROLE_LABEL: &str = "opamp.dev/lease";
 /// The value of [`ROLE_LABEL`].
 const ROLE_REPLICA: &str = "replica";
+
+/// Annotation of such a Lease with the address at which the replica accepts the connections of other replicas.
+pub(super) const ADDRESS_ANNOTATION: &str = "opamp.dev/replica-address";
 
 /// This replica's own Lease.
 pub struct ReplicaLease {
@@ -39,10 +43,10 @@ impl ReplicaLease {
         Self { lock: LeaseLock::new(api, name, me, labels), is_conflict_logged: false }
     }
 
-    /// Publishes values that other replicas read with [`replica_annotation`].
+    /// Publishes the address at which other replicas reach this one.
     #[must_use]
-    pub fn with_annotations(mut self, annotations: impl IntoIterator<Item = (String, String)>) -> Self {
-        self.lock.annotations.extend(annotations);
+    pub fn with_address(mut self, address: SocketAddr) -> Self {
+        self.lock.annotations.insert(ADDRESS_ANNOTATION.into(), address.to_string());
         self
     }
 
@@ -74,11 +78,6 @@ impl ReplicaLease {
 
 fn lease_name(replica: &str) -> String {
     format!("opamp-replica-{replica}")
-}
-
-/// Reads an annotation of the Lease of a replica.
-pub async fn replica_annotation(leases: &Api<Lease>, replica: &str, key: &str) -> kube::Result<Option<String>> {
-    Ok(leases.get_opt(&lease_name(replica)).await?.and_then(|lease| lease.annotations().get(key).cloned()))
 }
 
 /// Records the heartbeats of all replicas until the future is dropped. `namespace` is the operator's namespace.

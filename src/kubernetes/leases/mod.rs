@@ -23,4 +23,7 @@ pub use heartbeat::ReplicaLease;
 pub use holder_identity::HolderIdentity;
 pub use leader_election::{Election, Leadership};
 pub use other_operators::warn_of_others;
-pub use replica_liveness::ReplicaLiveness;
+pub use replica_liveness::{KnownReplica, ReplicaLiveness};
+
+/// The Leases of all replicas, as [`heartbeat::watch_replicas`] records them.
+pub type SharedLiveness = std::sync::Arc<parking_lot::Mutex<ReplicaLiveness>>;

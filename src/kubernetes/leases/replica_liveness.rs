@@ -1,15 +1,16 @@
-//! Tracks which replicas are alive. The leader watches their Leases. The time is an argument.
+//! Tracks which replicas are alive. Every replica watches their Leases. The time is an argument.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     time::{Duration, Instant},
 };
 
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::runtime::watcher::Event;
+use kube::{ResourceExt as _, runtime::watcher::Event};
 use opamp_operator_api::ObjectKey;
 
-use super::{decide::LEASE_DURATION, holder_identity::HolderIdentity};
+use super::{decide::LEASE_DURATION, heartbeat::ADDRESS_ANNOTATION, holder_identity::HolderIdentity};
 use crate::kubernetes::ObjectCache;
 
 /// How long a replica must be gone before its agents are shown as disconnected. Until then they can connect to another
@@ -22,8 +23,20 @@ pub const EXPIRED_LEASE_RETENTION: Duration = Duration::from_secs(3_600);
 #[derive(Debug)]
 struct ObservedLease {
     holder: Option<HolderIdentity>,
+    address: Option<SocketAddr>,
     /// When the last heartbeat was seen.
     renewed_at: Instant,
+}
+
+/// A replica that has a Lease and is not gone.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct KnownReplica {
+    /// Its name and incarnation.
+    pub holder: HolderIdentity,
+    /// Where it accepts the connections of other replicas.
+    pub address: Option<SocketAddr>,
+    /// Whether it renews its Lease. If not, it has failed or is cut off.
+    pub is_alive: bool,
 }
 
 /// The observed Leases of all replicas, and since when other holders have been missing.
@@ -46,8 +59,13 @@ impl ReplicaLiveness {
     /// that shuts down in an orderly way deletes its Lease.
     pub fn apply(&mut self, event: Event<Lease>, now: Instant) {
         self.leases.apply(&None, event, |lease| {
+            let address = lease.annotations().get(ADDRESS_ANNOTATION).and_then(|address| address.parse().ok());
             let identity = lease.spec.and_then(|spec| spec.holder_identity);
-            Some(ObservedLease { holder: identity.as_deref().and_then(HolderIdentity::parse), renewed_at: now })
+            Some(ObservedLease {
+                holder: identity.as_deref().and_then(HolderIdentity::parse),
+                address,
+                renewed_at: now,
+            })
         });
     }
 
@@ -70,7 +88,27 @@ impl ReplicaLiveness {
         now.saturating_duration_since(since)
     }
 
-    fn is_alive(&self, holder: &HolderIdentity, now: Instant) -> bool {
+    /// Returns the replicas that may still serve agents.
+    #[must_use]
+    pub fn replicas(&self, now: Instant) -> Vec<KnownReplica> {
+        let known = |lease: &ObservedLease| {
+            let silence = self.silence(lease, now);
+            let holder = lease.holder.clone().filter(|_| silence < LEASE_DURATION + GONE_AFTER)?;
+            Some(KnownReplica { holder, address: lease.address, is_alive: silence < LEASE_DURATION })
+        };
+        self.leases.iter().filter_map(|(_, lease)| known(lease)).collect()
+    }
+
+    /// Returns when the watch last showed a heartbeat of this holder.
+    #[must_use]
+    pub fn last_heartbeat(&self, holder: &HolderIdentity) -> Option<Instant> {
+        let mut leases = self.leases.iter().map(|(_, lease)| lease);
+        leases.find(|lease| lease.holder.as_ref() == Some(holder)).map(|lease| lease.renewed_at)
+    }
+
+    /// Returns whether this holder renews its Lease.
+    #[must_use]
+    pub fn is_alive(&self, holder: &HolderIdentity, now: Instant) -> bool {
         let mut leases = self.leases.iter().map(|(_, lease)| lease);
         leases.any(|lease| lease.holder.as_ref() == Some(holder) && self.silence(lease, now) < LEASE_DURATION)
     }

@@ -171,3 +171,14 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, namespace: telemetry, fleet: edge}
       exp_annotations: {summary: "More than 5 % of the connected agents of a fleet are unhealthy."}
+- interval: 1m
+  input_series:
+  - series: opamp_operator_fleet_ready{job="opamp-operator",namespace="telemetry",fleet="edge",reason="AgentsUnknown"}
+    values: "_x10 0x10"
+  alert_rule_test:
+  - {alertname: OpampAgentsAreUnknown, eval_time: 14m, exp_alerts: []}
+  - alertname: OpampAgentsAreUnknown
+    eval_time: 16m
+    exp_alerts:
+    - exp_labels: {severity: warning, namespace: telemetry, fleet: edge}
+      exp_annotations: {summary: "The leader has no news from a replica, so rollouts wait."}

@@ -18,7 +18,7 @@
     ClusterRoleBinding//opamp-operator-fleets roleRef.kind: ClusterRole
     ClusterRole//opamp-operator-cert-manager rules.0.resources: [certificaterequests]
     Role/telemetry/opamp-operator-fleets: null
-    Deployment/opamp-system/opamp-operator spec.template.spec.containers.0.args: [run, --tls-secret=opamp-system/own]
+    Deployment/opamp-system/opamp-operator spec.template.spec.containers.0.args: [run, --tls-secret=opamp-system/own, "--replica-listen=0.0.0.0:4323"]
 - it: protects namespaces and definitions from deletion
   expect:
     Namespace//telemetry metadata.annotations: &keep
@@ -45,6 +45,7 @@
     - --namespaces=opamp-system,telemetry
     - --tls-secret=opamp-system/own
     - --ui-port=4322
+    - --replica-listen=0.0.0.0:4323
     - --log-format=json
     - --max-message-size=8388608
     - --proxy-protocol
@@ -69,11 +70,14 @@
   expect:
     Service/opamp-system/opamp-operator spec.ports: [{name: opamp, port: 443, targetPort: opamp}]
     Service/opamp-system/opamp-operator spec.externalTrafficPolicy: Local
-- it: closes the port for metrics if no client is named
-  values: {networkPolicy: {enabled: true, metricsFrom: []}}
+- it: opens only the port for agents, and the port between replicas for its own pods, if no client is named
+  values: {customMessages: {enabled: true}, networkPolicy: {enabled: true, metricsFrom: []}}
   expect:
-    NetworkPolicy/opamp-system/opamp-operator spec.ingress: [{ports: [{port: opamp}]}]
-- it: opens the port for custom messages only to replicas and named clients in the cluster
+    NetworkPolicy/opamp-system/opamp-operator spec.ingress:
+    - ports: [{port: opamp}]
+    - ports: [{port: replicas}]
+      from: [{podSelector: {matchLabels: {app.kubernetes.io/name: opamp-operator, app.kubernetes.io/instance: opamp-operator}}}]
+- it: opens the port for custom messages only to named clients in the cluster
   values:
     fullnameOverride: hub
     customMessages: {enabled: true}
@@ -83,7 +87,7 @@
     Service/opamp-system/hub-messages spec.type: null
     Service/opamp-system/hub-messages spec.ports.0.targetPort: messages
     ClusterRole//hub-message-sender rules.0.resources: [agents/custommessages]
-    NetworkPolicy/opamp-system/hub spec.ingress.2.from.1: {ipBlock: {cidr: 10.0.0.0/8}}
+    NetworkPolicy/opamp-system/hub spec.ingress.3.from: [{ipBlock: {cidr: 10.0.0.0/8}}]
     Deployment/opamp-system/hub spec.template.spec.containers.0.args.2: --server-names=hub.opamp-system,hub.opamp-system.svc,hub.opamp-system.svc.cluster.local,hub-messages.opamp-system,hub-messages.opamp-system.svc,hub-messages.opamp-system.svc.cluster.local
     Deployment/opamp-system/hub spec.template.spec.containers.0.args.3: --messages-listen=0.0.0.0:4321
     Deployment/opamp-system/hub spec.template.spec.containers.0.env.2.name: POD_IP

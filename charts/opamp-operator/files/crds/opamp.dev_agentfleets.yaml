@@ -756,7 +756,8 @@ spec:
                       The steps, from 1 to 16. The last one must have `agents: 100%`. A step
                       begins when the agents of the previous one have succeeded. The operator
                       skips steps that add no agent. `[{agents: 100%}]` updates all at once.
-                      Default: 1 agent for 30s, 10% for 1m, 50% for 2m, 100% for 30s.
+                      Default: 1 agent for 30s, 1% for 30s, 10% for 1m, 50% for 2m, and 100%
+                      for 30s.
                     items:
                       description: One step of a rollout.
                       properties:
@@ -1030,6 +1031,13 @@ spec:
                     format: int64
                     minimum: 0
                     type: integer
+                  unknown:
+                    description: |-
+                      Members whose replica is silent or cut off. They count only here and
+                      in `matched`. Absent if there are none.
+                    format: int64
+                    minimum: 0
+                    type: integer
                   unsupported:
                     description: Members that do not accept remote configuration.
                     format: int64
@@ -1040,6 +1048,14 @@ spec:
                       Connected members that have applied the configuration of their revision,
                       or for which it contains none, and that have installed its packages.
                       A member that gets only connection settings must have applied these.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  withoutObject:
+                    description: |-
+                      Members without an Agent object, because of the operator's
+                      `--max-agents`. They take part in rollouts and in all other counters.
+                      Absent while that limit is far away, or if there are none.
                     format: int64
                     minimum: 0
                     type: integer

@@ -24,6 +24,7 @@ use super::overlay::{StoredNamespace, is_source};
 use crate::{
     cluster::{Cluster, get_opt, list, list_with_skipped},
     diff::load,
+    status::members_without_object,
     validate::manifest::Manifest,
 };
 
@@ -93,6 +94,7 @@ pub(super) async fn agents(change: &mut ClusterChange, cluster: &Cluster<'_>, no
             );
         }
     }
+    notes.extend(change.fleets.iter().filter_map(|edit| members_without_object(edit.before.as_ref()?)));
     for api in apis {
         change.agents.extend(list(&api, "").await?);
     }

@@ -11,7 +11,7 @@ fn rolling(phase: &str, reason: &str) -> AgentFleet {
     let mut fleet = fleet(reason);
     let status = fleet.status.as_mut().unwrap();
     let rollout = json!({
-        "phase": phase, "attempt": 14, "epoch": 16, "threshold": "0x19", "step": "2/4",
+        "phase": phase, "attempt": 14, "epoch": 16, "threshold": "0x19", "step": "3/5",
         "stepStartedAt": "2027-01-01T00:00:00Z",
         "agents": {"concerned": 412, "given": 42, "succeeded": 38, "pending": 4, "failed": 0},
     });
@@ -30,12 +30,12 @@ fn text(patch: Result<Value>) -> String {
 
 #[test]
 fn command_names_the_attempt_or_says_why_it_has_no_effect() {
-    assert_contains(&text(continue_step(&rolling("Halted", ""))), &["continue-14.2"]);
+    assert_contains(&text(continue_step(&rolling("Halted", ""))), &["continue-14.3"]);
     for (phase, paused, verb, expected) in [
         ("Progressing", true, RolloutVerb::Abort, "abort-14"),
         ("Progressing", true, RolloutVerb::Promote, "rollout resume edge -n shops"),
         ("RolledBack", false, RolloutVerb::Retry, "retry-14"),
-        ("RolledBack", false, RolloutVerb::Continue(2), "already rolled back"),
+        ("RolledBack", false, RolloutVerb::Continue(3), "already rolled back"),
         ("Completed", false, RolloutVerb::Abort, "no rollout in progress"),
     ] {
         let mut fleet = rolling(phase, "");
@@ -63,7 +63,7 @@ fn undo_chooses_the_completed_revision_before_the_last_change() {
 fn status_does_not_report_a_failure_that_the_user_has_just_answered() {
     let failure = Some(ExitCode::FAILURE);
     for (command, expected) in
-        [("retry-14", None), ("continue-14.2", None), ("retry-9", failure), ("continue-14.1", failure)]
+        [("retry-14", None), ("continue-14.3", None), ("retry-9", failure), ("continue-14.1", failure)]
     {
         let mut fleet = rolling("Halted", "RolloutHalted");
         fleet.metadata.annotations = Some([(ROLLOUT_ANNOTATION.into(), command.into())].into());

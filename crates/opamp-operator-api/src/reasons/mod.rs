@@ -29,6 +29,8 @@ pub enum ResourceReadiness {
     Stalled,
     /// Only `Ready=False`: someone other than the author must act, and the operator has processed the spec.
     NotReady,
+    /// Only `Ready=Unknown`: the operator lacks the news that would decide it.
+    Unknown,
 }
 
 /// A reason for the readiness of a kind that users write.
@@ -102,6 +104,9 @@ readiness_reasons! {
         /// No member that the change concerns is connected, or most of them
         /// have lost their connection within the last 10 minutes.
         WaitingForAgents is Reconciling => "Wait for the agents. If they will not return, promote the revision with the command in the message.",
+        /// The leader has no news from a replica that serves members of the
+        /// fleet. A step that includes one of them waits.
+        AgentsUnknown is Unknown => "Wait; the agents of a replica that has failed connect to another one. If it lasts, check that the replicas can reach each other.",
         /// A change waits because `spec.rollout.paused` is true.
         Paused is NotReady => "Set `spec.rollout.paused` to false.",
         /// A change waits until the time in the annotation
@@ -169,10 +174,6 @@ readiness_reasons! {
         /// A file or a header comes from a Secret, but the operator serves
         /// agents without TLS.
         SecretsNeedTls is Stalled => "Enable TLS, or start the operator with `--plaintext-secrets` if the network is trusted.",
-        /// The number of Agent objects has reached `--max-agents`. The operator
-        /// also serves further agents, but they get no object and are not
-        /// counted.
-        ObjectLimitReached is NotReady => "Raise `--max-agents`, or shorten `spec.retention.disconnectedFor`.",
     }
 }
 
@@ -253,7 +254,7 @@ readiness_reasons! {
 }
 
 /// Returns the conditions for these reasons, which are ordered by importance: `Ready`, and `Reconciling` and `Stalled`
-/// if a reason causes them. The first reason that is not [`ResourceReadiness::Ready`] decides `Ready`. Without any
+/// if a reason causes them. The first fault decides `Ready`; without one, missing news does. Without any
 /// reason, there are no conditions.
 #[must_use]
 pub fn readiness_conditions<R: ReadinessReason>(reasons: &[(R, String)]) -> Vec<DesiredCondition> {
@@ -261,6 +262,7 @@ pub fn readiness_conditions<R: ReadinessReason>(reasons: &[(R, String)]) -> Vec<
     let fault = first(&[ResourceReadiness::Reconciling, ResourceReadiness::Stalled, ResourceReadiness::NotReady]);
     let ready = fault
         .map(|found| (found, ConditionStatus::False))
+        .or_else(|| first(&[ResourceReadiness::Unknown]).map(|found| (found, ConditionStatus::Unknown)))
         .or_else(|| first(&[ResourceReadiness::Ready]).map(|found| (found, ConditionStatus::True)));
     let reconciling = first(&[ResourceReadiness::Reconciling]).map(|found| (found, ConditionStatus::True));
     let stalled = first(&[ResourceReadiness::Stalled]).map(|found| (found, ConditionStatus::True));

@@ -32,7 +32,7 @@ fn summary(findings: &[DesiredCondition]) -> Vec<(&str, &str, &str)> {
 
 #[test]
 fn sets_reconciling_and_stalled_only_with_a_matching_reason() {
-    use FleetReason::{Completed, FileNameClash, ObjectLimitReached, RemoteConfigNotFound};
+    use FleetReason::{AgentsUnknown, Completed, FileNameClash, Paused, RemoteConfigNotFound};
     for (case, reasons, expected) in [
         ("nothing known", vec![], vec![]),
         ("no fault", vec![Completed], vec![("Ready", "True", "Completed")]),
@@ -46,7 +46,9 @@ fn sets_reconciling_and_stalled_only_with_a_matching_reason() {
             vec![Completed, RemoteConfigNotFound],
             vec![("Ready", "False", "RemoteConfigNotFound"), ("Reconciling", "True", "RemoteConfigNotFound")],
         ),
-        ("an admin must act", vec![ObjectLimitReached], vec![("Ready", "False", "ObjectLimitReached")]),
+        ("a user must act", vec![Paused], vec![("Ready", "False", "Paused")]),
+        ("news is missing", vec![Completed, AgentsUnknown], vec![("Ready", "Unknown", "AgentsUnknown")]),
+        ("a fault is known", vec![AgentsUnknown, Paused], vec![("Ready", "False", "Paused")]),
         (
             "both",
             vec![FileNameClash, RemoteConfigNotFound],

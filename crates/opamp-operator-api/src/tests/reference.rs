@@ -157,6 +157,7 @@ fn standing_table<R: ReadinessReason>(reasons: &[R]) -> String {
             ResourceReadiness::Reconciling => "`Ready=False`, `Reconciling=True`",
             ResourceReadiness::Stalled => "`Ready=False`, `Stalled=True`",
             ResourceReadiness::NotReady => "`Ready=False`",
+            ResourceReadiness::Unknown => "`Ready=Unknown`",
         };
         let ReasonDeclaration { name: word, meaning, remedy } = reason.declaration();
         writeln!(table, "| `{word}` | {conditions} | {meaning} | {remedy} |").unwrap();

@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     fixtures::{UID, observed},
-    rollout::progress::RefusedOffer,
+    rollout::progress::{OfferProgress, RefusedOffer},
 };
 
 fn time(text: &str) -> Timestamp {
@@ -41,23 +41,23 @@ fn agent_summary_contains_all_required_status_fields() {
     let summary = summarise(observed(UID, "telemetry", &full_status()), &mut Interner::default()).expect("a summary");
     let connection = summary.connection.clone().expect("claimed");
     assert_eq!((&*connection.replica, &*connection.incarnation, connection.claim_epoch), ("opamp-1", "ab12", 4));
-    assert_eq!((summary.fleet.as_deref(), summary.last_fleet.as_deref()), (Some("edge"), None));
+    assert_eq!((summary.facts.fleet.as_deref(), summary.last_fleet.as_deref()), (Some("edge"), None));
     assert_eq!((&*summary.namespace, &*summary.resource_version, summary.generation), ("telemetry", "17", 2));
     assert_eq!(summary.created, Some(time("2026-11-29T12:00:00Z")));
     assert!(!summary.is_connected());
     assert!(summary.is_pending());
-    assert_eq!(summary.connected.as_ref().map(|connected| connected.since), Some(time("2026-11-29T12:40:00Z")));
-    assert!(summary.accepts_remote_config());
+    assert_eq!(summary.facts.connected.as_ref().map(|connected| connected.since), Some(time("2026-11-29T12:40:00Z")));
+    assert!(summary.facts.accepts_remote_config());
     assert_eq!(summary.last_reported.as_deref(), Some(&[0xaa, 2][..]));
     assert_eq!(summary.failed.as_ref().map(|failed| &*failed.hash), Some(&[0xaa, 3][..]));
     assert_eq!(summary.effective_config.as_deref(), Some("opamp-effective-1"));
     let at = Some(time("2026-11-29T12:35:00Z"));
-    let refusal = RefusedOffer { reason: "ConfigFailed", message: "no such exporter".into(), at };
-    assert_eq!(summary.progress, OfferProgress::Refused(Box::new(refusal)));
-    assert_eq!(summary.attributes.to_attributes().non_identifying.get("host.name"), Some("web-1"));
+    let refusal = RefusedOffer { reason: "ConfigFailed".into(), message: "no such exporter".into(), at };
+    assert_eq!(summary.facts.progress, OfferProgress::Refused(Box::new(refusal)));
+    assert_eq!(summary.facts.attributes.non_identifying.get("host.name"), Some("web-1"));
     assert_eq!(summary.requests.as_ref().unwrap().reoffer_requested, Some(time("2026-11-29T14:00:00Z")));
     assert_eq!(summary.requests.as_ref().unwrap().reoffer_granted, Some(time("2026-11-29T13:00:00Z")));
-    assert_eq!(summary.healthy, None);
+    assert_eq!(summary.facts.healthy, None);
     assert_eq!(summary.identity.as_deref(), Some("token:telemetry/edge"));
     let certificate = summary.certificate.expect("a certificate");
     assert_eq!((&*certificate.serial, certificate.not_after), ("0a1b", time("2026-12-06T12:00:00Z")));

@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use jiff::{SignedDuration, Timestamp};
+use opamp::InstanceUid;
 use opamp_operator_api::{
     ObjectKey,
     agent_fleet::{AgentCounts, AgentFailure},
@@ -14,9 +15,10 @@ use opamp_operator_api::{
 };
 
 use crate::{
-    agent_summary::{AgentSummary, ConditionSummary},
+    agent_facts::{AgentFacts, ConditionFacts},
     fleets::fleet::RevisionReferences,
     rollout::{
+        affected_agents::AffectedAgent,
         offer_kinds::{prerequisites, result_rules},
         progress::OfferProgress,
     },
@@ -45,15 +47,56 @@ pub struct FleetCounters {
     absent_failures: Vec<AgentFailure>,
 }
 
+/// The members to which two revisions offer the same. Replicas assign the next revision a moment after the leader has
+/// chosen it, and these members are up to date in the meantime, too.
+#[derive(Clone, Debug)]
+pub struct UnchangedOffers {
+    revisions: [String; 2],
+    /// The members whose offer differs, in ascending order.
+    affected: Vec<InstanceUid>,
+}
+
+impl UnchangedOffers {
+    /// Takes the short hashes of both revisions, and the affected members in the order of their UIDs.
+    #[must_use]
+    pub fn new(revisions: [String; 2], affected: &[AffectedAgent]) -> Self {
+        Self { revisions, affected: affected.iter().map(|member| member.agent.uid).collect() }
+    }
+
+    fn includes(&self, agent: &AgentFacts, shown: &str, offered: &str) -> bool {
+        let is_compared = |hash: &str| self.revisions.iter().any(|compared| compared == hash);
+        is_compared(shown) && is_compared(offered) && self.affected.binary_search(&agent.uid).is_err()
+    }
+}
+
+/// Which revision the results of a member belong to.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Results {
+    OfOfferedRevision,
+    OfAnotherRevision,
+}
+
 impl FleetCounters {
+    /// Counts members about which there is no news.
+    pub fn add_unknown(&mut self, members: i64) {
+        if members > 0 {
+            self.counts.matched += members;
+            *self.counts.unknown.get_or_insert_default() += members;
+        }
+    }
+
     /// Counts a member. The members must come in the order of their names.
-    fn add(&mut self, agent: &AgentSummary, fleet_uid: &str, offered: Option<&String>, now: Timestamp) {
+    fn add(&mut self, agent: &AgentFacts, results: Results, now: Timestamp) {
+        if agent.is_unknown {
+            self.add_unknown(1);
+            return;
+        }
         self.counts.matched += 1;
         if agent.is_connected() {
             self.add_connected(agent);
         }
         // Members that wait for a user's approval are offered nothing that they could answer.
-        if agent.is_pending() {
+        if agent.is_pending {
             *self.counts.pending_approval.get_or_insert_default() += 1;
             return;
         }
@@ -71,13 +114,12 @@ impl FleetCounters {
         if is_present(agent, now) {
             self.present += 1;
         }
-        // The results in a status belong to the revision that it shows.
-        if offered.is_some_and(|offered| shows_revision(agent, fleet_uid, offered)) {
+        if results == Results::OfOfferedRevision {
             self.add_result(agent, now);
         }
     }
 
-    fn add_connected(&mut self, agent: &AgentSummary) {
+    fn add_connected(&mut self, agent: &AgentFacts) {
         self.counts.connected += 1;
         match agent.healthy.as_ref().map(|healthy| healthy.status) {
             Some(ConditionStatus::True) => self.counts.healthy += 1,
@@ -87,17 +129,17 @@ impl FleetCounters {
     }
 
     /// Counts what a member has done with the revision that the fleet offers to it.
-    fn add_result(&mut self, agent: &AgentSummary, now: Timestamp) {
+    fn add_result(&mut self, agent: &AgentFacts, now: Timestamp) {
         if agent.is_connected() && runs_its_revision(agent) {
             self.counts.up_to_date += 1;
         }
         let OfferProgress::Refused(refusal) = &agent.progress else { return };
         if is_present(agent, now) {
             self.counts.failed += 1;
-            add_failure(&mut self.failures, agent, refusal.reason, &refusal.message);
+            add_failure(&mut self.failures, agent, &refusal.reason, &refusal.message);
         } else {
             self.absent_refusals += 1;
-            add_failure(&mut self.absent_failures, agent, refusal.reason, &refusal.message);
+            add_failure(&mut self.absent_failures, agent, &refusal.reason, &refusal.message);
         }
     }
 
@@ -117,29 +159,39 @@ impl FleetCounters {
 }
 
 /// Returns whether the agent is connected, or is expected to return.
-fn is_present(agent: &AgentSummary, now: Timestamp) -> bool {
+fn is_present(agent: &AgentFacts, now: Timestamp) -> bool {
     agent.is_connected() || agent.is_reconnecting(RECONNECT_GRACE_PERIOD, now)
 }
 
-fn shows_revision(agent: &AgentSummary, fleet_uid: &str, hash: &str) -> bool {
-    agent.revision.as_ref().is_some_and(|shown| *shown.fleet_uid == *fleet_uid && *shown.hash == *hash)
+fn results_of(
+    agent: &AgentFacts,
+    fleet_uid: &str,
+    offered: Option<&String>,
+    unchanged: Option<&UnchangedOffers>,
+) -> Results {
+    let shown = agent.revision.as_ref().filter(|shown| *shown.fleet_uid == *fleet_uid);
+    let Some((shown, offered)) = shown.zip(offered) else { return Results::OfAnotherRevision };
+    if *shown.hash == **offered || unchanged.is_some_and(|unchanged| unchanged.includes(agent, &shown.hash, offered)) {
+        return Results::OfOfferedRevision;
+    }
+    Results::OfAnotherRevision
 }
 
-fn takes_settings(agent: &AgentSummary) -> bool {
+fn takes_settings(agent: &AgentFacts) -> bool {
     agent.accepts_connection_settings() || is_offered_settings(agent)
 }
 
-fn takes_more_than_settings(agent: &AgentSummary) -> bool {
+fn takes_more_than_settings(agent: &AgentFacts) -> bool {
     agent.accepts_remote_config() || prerequisites().any(|(kind, _)| kind.is_accepted_with(agent.capabilities))
 }
 
 /// Returns whether the agent has applied its revision. The last part that the agent accepts decides.
-fn runs_its_revision(agent: &AgentSummary) -> bool {
+fn runs_its_revision(agent: &AgentFacts) -> bool {
     if has_prerequisite(agent, ConditionStatus::False) {
         return false;
     }
     if agent.accepts_remote_config() {
-        return agent.config_applied.as_ref().is_some_and(ConditionSummary::is_true);
+        return agent.config_applied.as_ref().is_some_and(ConditionFacts::is_true);
     }
     if has_prerequisite(agent, ConditionStatus::True) {
         return true;
@@ -148,16 +200,16 @@ fn runs_its_revision(agent: &AgentSummary) -> bool {
 }
 
 /// Returns whether the condition of any prerequisite has this status.
-fn has_prerequisite(agent: &AgentSummary, status: ConditionStatus) -> bool {
+fn has_prerequisite(agent: &AgentFacts, status: ConditionStatus) -> bool {
     prerequisites().any(|(kind, _)| agent.prerequisites[kind].map(AgentReason::verdict) == Some(status))
 }
 
-fn is_offered_settings(agent: &AgentSummary) -> bool {
-    agent.connection_settings.as_ref().is_some_and(|settings| settings.offered.is_some())
+fn is_offered_settings(agent: &AgentFacts) -> bool {
+    agent.settings.as_ref().is_some_and(|settings| settings.offered.is_some())
 }
 
 /// Adds an example to `status.failures`, unless the list is full.
-pub fn add_failure(failures: &mut Vec<AgentFailure>, agent: &AgentSummary, reason: &str, message: &str) {
+pub fn add_failure(failures: &mut Vec<AgentFailure>, agent: &AgentFacts, reason: &str, message: &str) {
     if failures.len() < MAX_FAILURES {
         let host = agent.attributes.get("host.name").map(Into::into);
         failures.push(AgentFailure {
@@ -169,27 +221,28 @@ pub fn add_failure(failures: &mut Vec<AgentFailure>, agent: &AgentSummary, reaso
     }
 }
 
-/// The members of each fleet that have an Agent object, ordered by UID.
-pub type FleetMembers = BTreeMap<ObjectKey, Vec<Arc<AgentSummary>>>;
+/// The members of each fleet, ordered by UID.
+pub type FleetMembers = BTreeMap<ObjectKey, Vec<Arc<AgentFacts>>>;
 
 /// Finds the members of all fleets. `agents` are ordered by UID.
 #[must_use]
-pub fn group_by_fleet(agents: Vec<Arc<AgentSummary>>) -> FleetMembers {
-    let mut members = FleetMembers::new();
-    for agent in agents.into_iter().filter(|agent| agent.is_matched) {
+pub fn group_by_fleet(agents: &[Arc<AgentFacts>]) -> FleetMembers {
+    let mut members = BTreeMap::<_, Vec<_>>::new();
+    for agent in agents {
         if let Some(fleet) = &agent.fleet {
-            members.entry(ObjectKey::new(&*agent.namespace, &**fleet)).or_default().push(agent);
+            members.entry((&*agent.namespace, &**fleet)).or_default().push(Arc::clone(agent));
         }
     }
-    members
+    members.into_iter().map(|((namespace, name), members)| (ObjectKey::new(namespace, name), members)).collect()
 }
 
 /// Compares the members of a fleet with the revisions that it offers.
 #[must_use]
 pub fn count(
-    members: &[Arc<AgentSummary>],
+    members: &[Arc<AgentFacts>],
     fleet_uid: &str,
     offered: &RevisionReferences,
+    unchanged: Option<&UnchangedOffers>,
     now: Timestamp,
 ) -> FleetCounters {
     let mut counters = FleetCounters::default();
@@ -199,9 +252,10 @@ pub fn count(
     let mut configured = FleetCounters::default();
     for agent in members {
         let revision = offered.for_agent(&agent.uid, |key| agent.attributes.get(key), fleet_uid, String::clone);
-        counters.add(agent, fleet_uid, revision, now);
+        let results = results_of(agent, fleet_uid, revision, unchanged);
+        counters.add(agent, results, now);
         if takes_more_than_settings(agent) {
-            configured.add(agent, fleet_uid, revision, now);
+            configured.add(agent, results, now);
         }
     }
     if configured.counts.failed > 0 || configured.has_only_absent_refusals() {
@@ -219,7 +273,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        fixtures::{SINCE, member, summaries, with},
+        fixtures::{SINCE, facts, member, with},
         rollout::order::Threshold,
     };
 
@@ -230,8 +284,14 @@ mod tests {
         let (current, update) = (Some("3f9a1c2b07".into()), Some("77aa0e1944".into()));
         let offered =
             RevisionReferences { current, update, threshold: Threshold::All, rollout_epoch: 2, attempt: None };
-        let mut members = group_by_fleet(summaries(agents));
-        count(&members.remove(&ObjectKey::new("telemetry", "edge")).unwrap_or_default(), "edge-uid", &offered, NOW)
+        let mut members = group_by_fleet(&facts(agents));
+        count(
+            &members.remove(&ObjectKey::new("telemetry", "edge")).unwrap_or_default(),
+            "edge-uid",
+            &offered,
+            None,
+            NOW,
+        )
     }
 
     /// Returns the numbers of members that are matched, connected, healthy, up to date, failed and unsupported.

@@ -15,6 +15,7 @@ use opamp_operator_api::{
 
 use super::offers::remote_config::LoadedRevision;
 use crate::{
+    agent_facts::AgentFacts,
     revisions::{
         credentials::Credentials,
         revision::SecretContent,
@@ -179,13 +180,15 @@ pub struct Revisions<R = Arc<LoadedRevision>> {
     pub attempt: Option<Arc<RolloutAttempt>>,
 }
 
-/// The part of `status.rollout` that stays the same during an attempt.
+/// What replicas need to know about the attempt in `status.rollout`.
 #[derive(Debug, Eq, PartialEq)]
 pub struct RolloutAttempt {
     /// The fleet's rollout epoch at the start.
     pub rollout_epoch: i64,
     /// When the attempt started.
     pub started_at: Timestamp,
+    /// The number of the step, or 0 before the first one.
+    pub step: usize,
     /// Selects the agents that come first.
     pub selector: Option<AttributeSelector>,
 }
@@ -228,7 +231,12 @@ impl RevisionReferences {
         let rollout = status.and_then(|status| status.rollout.as_ref());
         let attempt = rollout.and_then(|rollout| {
             let (started_at, selector) = (rollout.started_at.as_ref()?.0, rollout.selector.clone());
-            Some(Arc::new(RolloutAttempt { rollout_epoch: rollout.attempt, started_at, selector }))
+            Some(Arc::new(RolloutAttempt {
+                rollout_epoch: rollout.attempt,
+                started_at,
+                step: rollout.step_number(),
+                selector,
+            }))
         });
         Self {
             current: status.and_then(|status| status.current_revision.clone()),
@@ -340,6 +348,24 @@ impl FleetEntry {
     pub fn attempt_of(&self, revision: &str) -> Option<&RolloutAttempt> {
         let Offering::Revisions(Revisions { update: Some(update), attempt, .. }) = &self.offering else { return None };
         attempt.as_deref().filter(|_| update.hash().short() == revision)
+    }
+
+    /// Returns whether members get an update that has neither been completed nor rolled back.
+    #[must_use]
+    pub fn is_rolling_out(&self) -> bool {
+        let Offering::Revisions(revisions) = &self.offering else { return false };
+        let [current, update] = [&revisions.current, &revisions.update].map(|it| it.as_ref().map(|it| it.hash()));
+        current != update && revisions.threshold != Threshold::NONE
+    }
+
+    /// Returns the attempt in which this agent has got an update that is still being rolled out.
+    #[must_use]
+    pub fn attempt_with(&self, agent: &AgentFacts) -> Option<&RolloutAttempt> {
+        if !self.is_rolling_out() {
+            return None;
+        }
+        let revision = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == self.uid)?;
+        self.attempt_of(&revision.hash).filter(|attempt| attempt.rollout_epoch <= revision.rollout_epoch)
     }
 
     /// Returns whether a change between the revisions with these short hashes leads to an older revision.

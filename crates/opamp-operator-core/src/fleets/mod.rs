@@ -24,6 +24,8 @@ pub mod offers;
 pub mod plan;
 mod warnings;
 
-pub use assignment::{Assignment, AssignmentInput, AssignmentOutcome, FleetSnapshot, UnmatchedReason};
+pub use assignment::{
+    Assignment, AssignmentInput, AssignmentOutcome, Contact, FleetSnapshot, Received, UnmatchedReason,
+};
 pub use fleet::{AnonymousNamespaces, EnrollingClient, FleetEntry, Policy};
 pub use offers::remote_config::LoadedRevision;

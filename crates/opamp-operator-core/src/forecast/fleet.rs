@@ -20,6 +20,7 @@ use super::{
     receivers::{KnownRevisions, PredictedResult, ReceivingAgent},
 };
 use crate::{
+    agent_facts::News,
     fleets::fleet::RevisionReferences,
     revisions::{
         compile::{Compiled, not_ready_message},
@@ -199,8 +200,17 @@ impl<'a> FleetForecast<'a> {
         now: Timestamp,
     ) {
         let members = &members.iter().map(|member| Arc::clone(&member.agent)).collect::<Vec<_>>();
-        let inputs =
-            RolloutInputs { wanted, commit: None, members, affected: None, is_current_lost: false, leading_since: now };
+        let news = &News::complete(now);
+        let inputs = RolloutInputs {
+            wanted,
+            commit: None,
+            members,
+            affected: None,
+            unchanged: None,
+            news,
+            is_current_lost: false,
+            leading_since: now,
+        };
         let (mut released, before) = (fleet.clone(), fleet.status.clone().unwrap_or_default());
         released.spec.rollout.paused = false;
         released.annotations_mut().remove(FREEZE_ANNOTATION);

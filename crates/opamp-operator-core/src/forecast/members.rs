@@ -13,9 +13,10 @@ use opamp_operator_api::{
 
 use super::change::ClusterChange;
 use crate::{
+    agent_facts::AgentFacts,
     agent_summary::{AgentSummary, summarise_status},
     fleets::{
-        AnonymousNamespaces, AssignmentInput, EnrollingClient, FleetEntry, FleetSnapshot, Policy,
+        AnonymousNamespaces, AssignmentInput, EnrollingClient, FleetEntry, FleetSnapshot, Policy, Received,
         fleet::{Offering, RevisionReferences},
     },
 };
@@ -23,7 +24,9 @@ use crate::{
 /// An agent with its fleets.
 pub(super) struct Membership<'a> {
     pub object: &'a Agent,
-    pub agent: Arc<AgentSummary>,
+    pub agent: Arc<AgentFacts>,
+    /// The configuration hash in its last report.
+    pub last_reported: Option<Box<[u8]>>,
     pub before: Option<ObjectKey>,
     pub after: Option<ObjectKey>,
     /// The revision that the agent is offered before the change.
@@ -38,22 +41,23 @@ pub(super) fn memberships(change: &ClusterChange) -> Vec<Membership<'_>> {
     let admitted = change.agents.iter().filter(|it| !matches!(it.spec.access, Some(Access::Denied | Access::Revoked)));
     let memberships = admitted.filter_map(|object| {
         let (namespace, status) = (object.namespace()?, object.status.as_ref()?);
-        let agent = Arc::new(summarise_status(InstanceUid::from_name(&object.name_any())?, &namespace, status)?);
+        let summary = summarise_status(InstanceUid::from_name(&object.name_any())?, &namespace, status)?;
+        let agent = Arc::clone(&summary.facts);
         let before = status.fleet.as_ref().map(|name| ObjectKey::new(&namespace, name));
         // The operator also knows its flags and the audiences of tokens. So its choice stays, unless the change matters.
-        let [old, new] = snapshots.each_ref().map(|fleets| assign(&agent, fleets));
+        let [old, new] = snapshots.each_ref().map(|fleets| assign(&summary, fleets));
         let after = if old == new { before.clone() } else { new };
         let fleet = existing().find(|it| it.metadata.name == status.fleet && it.namespace() == object.namespace());
         let key = status.available_components.as_ref().and_then(|components| components.names_key.as_ref());
         let components = key.and_then(|key| change.components.get(&namespace)?.get(key)).map(String::as_str);
         let revision = fleet.and_then(|fleet| offered_revision(&agent, fleet));
-        Some(Membership { object, agent, before, after, revision, components })
+        Some(Membership { object, agent, last_reported: summary.last_reported, before, after, revision, components })
     });
     memberships.collect()
 }
 
 /// Returns the revision that a fleet with this status offers to an agent.
-pub(super) fn offered_revision(agent: &AgentSummary, fleet: &AgentFleet) -> Option<String> {
+pub(super) fn offered_revision(agent: &AgentFacts, fleet: &AgentFleet) -> Option<String> {
     let (revisions, uid) = (RevisionReferences::of(fleet.status.as_ref()), fleet.uid().unwrap_or_default());
     revisions.for_agent(&agent.uid, |key| agent.attributes.get(key), &uid, String::clone).cloned()
 }
@@ -67,9 +71,10 @@ fn snapshot<'a>(fleets: impl Iterator<Item = &'a AgentFleet>) -> FleetSnapshot {
 }
 
 fn assign(agent: &AgentSummary, fleets: &FleetSnapshot) -> Option<ObjectKey> {
-    let (identity, attributes) = (Identity::parse(agent.identity.as_ref()?)?, agent.attributes.to_attributes());
+    let identity = Identity::parse(agent.identity.as_ref()?)?;
     let (client, namespace) = (EnrollingClient::recorded(&identity), Some(&*agent.namespace));
-    let (fleet, _) =
-        fleets.select(&AssignmentInput { uid: agent.uid, client, attributes: Some(&attributes), namespace }).ok()?;
+    let attributes = Some(&agent.facts.attributes);
+    let input = AssignmentInput { uid: agent.uid, client, attributes, namespace, received: Received::Unknown };
+    let (fleet, _) = fleets.select(&input).ok()?;
     Some(ObjectKey::new(&fleet.namespace, &fleet.name))
 }

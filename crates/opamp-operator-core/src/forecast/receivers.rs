@@ -78,12 +78,11 @@ impl KnownRevisions {
         let to = to.filter(|to| Some(*to) != from)?;
         let mut comparison = self.compare(from, to);
         let affected = comparison.affected(slice::from_ref(agent), "").pop()?;
-        let (old, new, attributes) =
-            (from.map(|from| self.loaded(from)), &self.loaded(to), agent.attributes.to_attributes());
+        let (old, new, attributes) = (from.map(|from| self.loaded(from)), &self.loaded(to), agent.attributes.clone());
         let files = new.offer(&agent.uid, &attributes, SecretContent::Offered).ok().flatten();
         let offered = old.as_ref().and_then(|old| old.offer(&agent.uid, &attributes, SecretContent::Offered).ok()?);
         // An agent that had no fleet, or that could not get its revision, may already run these files.
-        let files = files.filter(|files| agent.last_reported.as_deref() != Some(files.hash.as_bytes()));
+        let files = files.filter(|files| member.last_reported.as_deref() != Some(files.hash.as_bytes()));
         let gets_files =
             agent.accepts_remote_config() && files.is_some_and(|new| offered.is_none_or(|old| old.hash != new.hash));
         let (previous, next) = (old.as_ref().map(|old| old.without_files()), new.without_files());

@@ -9,7 +9,7 @@ use opamp::{
 use opamp_operator_api::rollout::RolloutStatus;
 
 use crate::{
-    agent_summary::{AgentSummary, InternedAttributes},
+    agent_facts::AgentFacts,
     fleets::{
         LoadedRevision,
         offers::remote_config::{AgentFiles, OfferResult},
@@ -25,7 +25,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct AffectedAgent {
     /// The member.
-    pub agent: Arc<AgentSummary>,
+    pub agent: Arc<AgentFacts>,
     /// The hash of the agent and the update, which decides how early the agent gets the update.
     pub bucket: Bucket,
     /// Whether the update changes a section of the connection settings that the agent accepts.
@@ -57,20 +57,24 @@ pub struct RevisionComparison {
     files: HashMap<InstanceUid, FilesComparison>,
     /// The files of the last agent in both revisions. The next agent probably gets the same ones.
     last_files: Vec<Arc<AgentFiles>>,
+    /// The fleet for which `files` contains the buckets.
+    fleet_uid: String,
 }
 
 /// The result for the files of one agent. It is valid while the agent has these attributes.
 struct FilesComparison {
-    attributes: InternedAttributes,
+    attributes: Attributes,
     is_changed: bool,
     error: Option<Arc<str>>,
+    /// `None` until the agent is found to be affected.
+    bucket: Option<Bucket>,
 }
 
 impl RevisionComparison {
     /// Creates a comparison without results. `current` is `None` for the first revision of a fleet.
     #[must_use]
     pub fn new(current: Option<Arc<LoadedRevision>>, update: Arc<LoadedRevision>, secrets: SecretContent) -> Self {
-        Self { current, update, secrets, files: HashMap::new(), last_files: Vec::new() }
+        Self { current, update, secrets, files: HashMap::new(), last_files: Vec::new(), fleet_uid: String::new() }
     }
 
     /// Returns whether both compare the same revisions, so that the results of one are valid for the other.
@@ -79,9 +83,15 @@ impl RevisionComparison {
         self.current == other.current && self.update == other.update
     }
 
+    /// Returns the short hashes of the current revision and of the update.
+    #[must_use]
+    pub fn revisions(&self) -> (Option<String>, String) {
+        (self.current.as_ref().map(|current| current.hash().short()), self.update.hash().short())
+    }
+
     /// Compares the files of further members while `has_time` returns true. Returns whether all are compared.
-    pub fn compare(&mut self, members: &[Arc<AgentSummary>], has_time: impl Fn() -> bool) -> bool {
-        for agent in members.iter().filter(|agent| !agent.is_pending()) {
+    pub fn compare(&mut self, members: &[Arc<AgentFacts>], has_time: impl Fn() -> bool) -> bool {
+        for agent in members.iter().filter(|agent| !agent.is_pending) {
             if self.files.get(&agent.uid).is_some_and(|files| files.attributes == agent.attributes) {
                 continue;
             }
@@ -96,14 +106,19 @@ impl RevisionComparison {
     }
 
     /// Returns the affected members in the same order.
-    pub fn affected(&mut self, members: &[Arc<AgentSummary>], fleet_uid: &str) -> Vec<AffectedAgent> {
+    pub fn affected(&mut self, members: &[Arc<AgentFacts>], fleet_uid: &str) -> Vec<AffectedAgent> {
         // Only the results of current members are put back.
         let mut known = std::mem::take(&mut self.files);
+        self.files.reserve(members.len());
+        if self.fleet_uid != fleet_uid {
+            self.fleet_uid = fleet_uid.into();
+            known.values_mut().for_each(|files| files.bucket = None);
+        }
         let changed_sections = self.changed_sections();
         let update = self.update.hash().short();
         let mut affected = Vec::new();
-        for agent in members.iter().filter(|agent| !agent.is_pending()) {
-            let files = match known.remove(&agent.uid) {
+        for agent in members.iter().filter(|agent| !agent.is_pending) {
+            let mut files = match known.remove(&agent.uid) {
                 Some(files) if files.attributes == agent.attributes => files,
                 Some(_) | None => self.compare_files(agent),
             };
@@ -112,7 +127,7 @@ impl RevisionComparison {
             if gets_files || gets_settings || self.has_new_prerequisites(agent) {
                 affected.push(AffectedAgent {
                     agent: Arc::clone(agent),
-                    bucket: Bucket::of(&agent.uid, fleet_uid, &update),
+                    bucket: *files.bucket.get_or_insert_with(|| Bucket::of(&agent.uid, fleet_uid, &update)),
                     gets_settings,
                     error: if gets_files { files.error.clone() } else { None },
                 });
@@ -131,17 +146,18 @@ impl RevisionComparison {
         update.changed_sections(current.map(AsRef::as_ref))
     }
 
-    fn has_new_prerequisites(&self, agent: &AgentSummary) -> bool {
+    fn has_new_prerequisites(&self, agent: &AgentFacts) -> bool {
         let current = self.current.as_ref().map(|current| current.without_files());
         self.update.without_files().has_new_prerequisites(current, agent.capabilities, |key| agent.attributes.get(key))
     }
 
-    fn compare_files(&mut self, agent: &AgentSummary) -> FilesComparison {
-        let attributes = agent.attributes.to_attributes();
-        let current = self.current.as_ref().map(|current| self.files_for(current, &agent.uid, &attributes));
-        let update = self.files_for(&self.update, &agent.uid, &attributes);
+    fn compare_files(&mut self, agent: &AgentFacts) -> FilesComparison {
+        let attributes = &agent.attributes;
+        let current = self.current.as_ref().map(|current| self.files_for(current, &agent.uid, attributes));
+        let update = self.files_for(&self.update, &agent.uid, attributes);
         let current_offer = current.as_ref().map_or(&Ok(None), |files| &files.offer);
         let comparison = FilesComparison {
+            bucket: None,
             attributes: agent.attributes.clone(),
             is_changed: is_changed(current_offer, &update.offer),
             error: update.offer.as_ref().err().map(|error| shorten(&error.to_string(), FAILURE_LIMIT).into()),
@@ -181,7 +197,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        fixtures::{member, summaries},
+        fixtures::{facts, member},
         revisions::{
             connection_settings::to_revision_settings,
             revision::{ContentOrigin, Revision},
@@ -197,7 +213,7 @@ mod tests {
     fn member_that_is_sent_nothing_is_not_affected() {
         let empty = Arc::new(LoadedRevision::new(Revision::default().hash(), Revision::default()));
         let mut comparison = RevisionComparison::new(Some(template("a: 1")), empty, SecretContent::Offered);
-        assert!(comparison.affected(&summaries([member(1)]), "edge-uid").is_empty());
+        assert!(comparison.affected(&facts([member(1)]), "edge-uid").is_empty());
     }
 
     #[test]
@@ -213,7 +229,7 @@ mod tests {
             let mut agent: Value = member(1);
             agent["status"]["attributes"] = json!({"nonIdentifying": attributes});
             agent["status"]["capabilities"] = json!([capability]);
-            let affected = comparison.affected(&summaries([agent]), "edge-uid");
+            let affected = comparison.affected(&facts([agent]), "edge-uid");
             assert_eq!(affected.first().map(|member| member.error.is_some()), has_error, "{case}");
             assert!(affected.iter().all(|member| !member.gets_settings), "{case}");
         }
@@ -231,7 +247,7 @@ mod tests {
             let affected = ["AcceptsOpAMPConnectionSettings", "ReportsOwnLogs"].map(|capability| {
                 let mut agent = member(1);
                 agent["status"]["capabilities"] = json!([capability]);
-                comparison.affected(&summaries([agent]), "edge-uid").len()
+                comparison.affected(&facts([agent]), "edge-uid").len()
             });
             assert_eq!(affected, expected);
         }

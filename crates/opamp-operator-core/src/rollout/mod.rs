@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Whose offer changes? | [`affected_agents`] |
 //! | In which order do they get the update, and who has it now? | [`order`] |
-//! | Which revision does the status of an Agent show, and since when? | [`offered_revision`] |
+//! | Since when does an agent have its revision, and how often has it restarted? | [`offered_revision`] |
 //! | What has the agent done with its offers? | [`progress`], [`offer_kinds`] |
 //! | Has the update succeeded or failed on this agent? | [`verdict`] |
 //! | Does the step pass, wait or stop? What do the commands of users do? | [`planner`] |
@@ -14,7 +14,7 @@
 //!
 //! The leader calls [`planner::advance`] through [`crate::fleets::plan`], and writes the threshold into the fleet's
 //! status. Each replica compares its agents with the threshold in [`FleetSnapshot::assign`](crate::fleets::FleetSnapshot::assign),
-//! and writes their results into their Agents. The leader reads these as [`AgentSummary`](crate::agent_summary::AgentSummary).
+//! and sends their results to the leader as [`AgentFacts`](crate::agent_facts::AgentFacts).
 
 pub mod affected_agents;
 pub mod history;

@@ -1,22 +1,19 @@
-//! The revision that a replica offers to one agent, and `status.revision` of its Agent, which verdicts read.
-//!
-//! The next status follows from the previous one, so it needs no memory and survives a move to another replica.
+//! The revision that a replica offers to one agent, and what has happened to the agent since, which verdicts read.
 
-use jiff::Timestamp;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use opamp_operator_api::{
-    agent::AgentStatus,
-    condition::{ConditionStatus, ConditionType, find},
-    rollout::{AssignedRevision, RESTART_WINDOW},
-};
+use jiff::{SignedDuration, Timestamp};
+use opamp_operator_api::{condition::ConditionStatus, reasons::AgentReason, rollout::RESTART_WINDOW};
 
 use super::offer_kinds::prerequisites;
-use crate::{fleets::FleetEntry, revisions::revision::RevisionHash};
+use crate::{
+    agent_facts::{AgentFacts, RevisionFacts},
+    fleets::FleetEntry,
+    revisions::revision::RevisionHash,
+};
+
+/// New start times within this period are one restart. A supervisor reports its own, and then that of its collector.
+const RESTART_DURATION: SignedDuration = SignedDuration::from_millis(1_500);
 
 /// The revision that a fleet offers to an agent.
-///
-/// The status stores it as an [`AssignedRevision`], and the leader reads that as a
-/// [`RevisionSummary`](crate::agent_summary::RevisionSummary).
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct OfferedRevision {
     /// The first 10 hex digits of the revision's hash.
@@ -27,15 +24,6 @@ pub struct OfferedRevision {
     pub rollout_epoch: i64,
     /// The attempt that rolls the revision out, or 0 if it is not the fleet's update revision.
     pub attempt: i64,
-}
-
-/// What the replica knows about an agent, and its status does not show yet.
-#[derive(Clone, Copy, Debug)]
-pub struct AgentNews {
-    /// When the agent's process started. An agent that is down reports no start time.
-    pub started_at: Option<Timestamp>,
-    /// Whether the operator offers connection settings, and withholds no part of them.
-    pub has_all_settings: bool,
 }
 
 impl OfferedRevision {
@@ -54,80 +42,94 @@ impl OfferedRevision {
         (self.attempt..=self.rollout_epoch).contains(&rollout_epoch)
     }
 
-    /// Returns the next `status.revision` of an agent that is offered this revision.
+    /// Returns the revision for the `next` facts of an agent that is offered this one.
     #[must_use]
-    pub fn to_status(&self, previous: &AgentStatus, agent: AgentNews, now: Timestamp) -> AssignedRevision {
-        let same =
-            previous.revision.as_ref().filter(|shown| shown.hash == self.hash && shown.fleet_uid == self.fleet_uid);
+    pub fn follow(&self, previous: Option<&AgentFacts>, next: &AgentFacts, now: Timestamp) -> RevisionFacts {
+        let Some(previous) = previous else { return self.assigned_at(now) };
+        let same = previous.revision.as_ref().filter(|had| *had.hash == self.hash && *had.fleet_uid == self.fleet_uid);
         match same {
-            Some(shown) if self.is_shown_by(shown.epoch) => count_restarts(shown.clone(), previous, agent, now),
+            Some(had) if self.is_shown_by(had.rollout_epoch) => had.clone().disturbed(previous, next, now),
             // This is a retry, so the revision itself may be the reason why the agent is unhealthy now.
-            Some(shown) => AssignedRevision { was_unhealthy: shown.was_unhealthy, ..self.assigned_at(now) },
-            None => {
-                AssignedRevision { was_unhealthy: is_false(previous, ConditionType::Healthy), ..self.assigned_at(now) }
-            }
+            Some(had) => RevisionFacts { was_unhealthy: had.was_unhealthy, ..self.assigned_at(now) },
+            None => RevisionFacts { was_unhealthy: previous.is_unhealthy(), ..self.assigned_at(now) },
         }
     }
 
-    fn assigned_at(&self, now: Timestamp) -> AssignedRevision {
-        AssignedRevision {
-            hash: self.hash.clone(),
-            fleet_uid: self.fleet_uid.clone(),
-            epoch: self.rollout_epoch,
-            since: Some(Time(now)),
-            ..AssignedRevision::default()
+    fn assigned_at(&self, now: Timestamp) -> RevisionFacts {
+        RevisionFacts::assigned(&self.hash, &self.fleet_uid, self.rollout_epoch, now)
+    }
+}
+
+impl RevisionFacts {
+    /// Describes a revision that a healthy agent gets now.
+    #[must_use]
+    pub fn assigned(hash: &str, fleet_uid: &str, rollout_epoch: i64, now: Timestamp) -> Self {
+        Self {
+            hash: hash.into(),
+            fleet_uid: fleet_uid.into(),
+            rollout_epoch,
+            since: now,
+            undisturbed_since: now,
+            was_unhealthy: false,
+            restarts: 0,
+            restarted_at: None,
+            expects_restart: false,
+        }
+    }
+
+    /// Counts a crash. Restarts the soak if a user has restarted the agent, or if it gets the rest of its revision only now.
+    fn disturbed(mut self, previous: &AgentFacts, next: &AgentFacts, now: Timestamp) -> Self {
+        let has_restarted = has_reported_health(previous) && next.has_started_after(previous);
+        let is_requested = has_restarted && self.expects_restart;
+        // An agent restarts to apply an offer.
+        let has_crashed = has_restarted && !is_requested && !is_updating(previous);
+        let has_all_settings = next.settings.is_some() && !next.lacks_settings();
+        let gets_withheld_settings = previous.lacks_settings() && has_all_settings;
+
+        if is_requested {
+            self.expects_restart = false;
+        }
+        if is_requested || gets_withheld_settings {
+            self.forget_old_restarts(now);
+            self.since = now;
+            self.undisturbed_since = now;
+        }
+        if has_crashed {
+            self.count_restart(now);
+        }
+        if prerequisite_states(previous).ne(prerequisite_states(next)) {
+            self.undisturbed_since = now;
+        }
+        self
+    }
+
+    pub(crate) fn count_restart(&mut self, now: Timestamp) {
+        self.undisturbed_since = now;
+        if self.restarted_at.is_some_and(|last| now.duration_since(last) < RESTART_DURATION) {
+            return;
+        }
+        self.forget_old_restarts(now);
+        self.restarts = self.restarts.saturating_add(1);
+        self.restarted_at = Some(now);
+    }
+
+    fn forget_old_restarts(&mut self, now: Timestamp) {
+        let is_recent = self.restarted_at.is_some_and(|last| now.duration_since(last) < RESTART_WINDOW);
+        if !is_recent {
+            self.restarts = 0;
         }
     }
 }
 
-/// Counts a crash. Restarts the soak if a user has restarted the agent, or if it gets the rest of its revision only now.
-fn count_restarts(
-    mut revision: AssignedRevision,
-    previous: &AgentStatus,
-    agent: AgentNews,
-    now: Timestamp,
-) -> AssignedRevision {
-    let has_restarted = has_restarted(previous, agent);
-    let is_requested = has_restarted && revision.expects_restart;
-    // An agent restarts to apply an offer.
-    let has_crashed = has_restarted && !is_requested && !is_updating(previous);
-    let were_settings_withheld =
-        previous.connection_settings.as_ref().is_some_and(|settings| !settings.withheld.is_empty());
-    let gets_withheld_settings = were_settings_withheld && agent.has_all_settings;
-
-    if is_requested {
-        revision.expects_restart = false;
-    }
-    if is_requested || gets_withheld_settings {
-        forget_old_restarts(&mut revision, now);
-        revision.since = Some(Time(now));
-    }
-    if has_crashed {
-        forget_old_restarts(&mut revision, now);
-        revision.restarts = revision.restarts.saturating_add(1);
-        revision.restarted_at = Some(Time(now));
-    }
-    revision
+fn has_reported_health(agent: &AgentFacts) -> bool {
+    agent.healthy.is_some_and(|healthy| healthy.status != ConditionStatus::Unknown)
 }
 
-fn forget_old_restarts(revision: &mut AssignedRevision, now: Timestamp) {
-    let is_recent = revision.restarted_at.as_ref().is_some_and(|last| now.duration_since(last.0) < RESTART_WINDOW);
-    if !is_recent {
-        revision.restarts = 0;
-    }
+fn is_updating(agent: &AgentFacts) -> bool {
+    agent.config_applied.is_some_and(|applied| applied.is_false())
+        || prerequisite_states(agent).any(|status| status == Some(ConditionStatus::False))
 }
 
-fn has_restarted(previous: &AgentStatus, agent: AgentNews) -> bool {
-    let Some(health) = &previous.health else { return false };
-    // The status contains whole seconds.
-    let shown = health.started_at.as_ref().map(|time| time.0.as_second());
-    shown < agent.started_at.map(Timestamp::as_second)
-}
-
-fn is_updating(status: &AgentStatus) -> bool {
-    is_false(status, ConditionType::ConfigApplied) || prerequisites().any(|(_, condition)| is_false(status, condition))
-}
-
-fn is_false(status: &AgentStatus, condition: ConditionType) -> bool {
-    find(&status.conditions, condition).is_some_and(|found| found.status == ConditionStatus::False.as_str())
+fn prerequisite_states(agent: &AgentFacts) -> impl Iterator<Item = Option<ConditionStatus>> {
+    prerequisites().map(|(kind, _)| agent.prerequisites[kind].map(AgentReason::verdict))
 }

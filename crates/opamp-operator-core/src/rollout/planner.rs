@@ -21,12 +21,15 @@ use opamp_operator_api::{
 use super::{
     history::{self, short},
     steps::{NextStep, next_step, substitute},
-    verdict::{StepCriteria, StepEvaluation, after, silence_period},
+    verdict::{StepCriteria, StepEvaluation, after, poll_deadline},
 };
 use crate::{
-    agent_summary::AgentSummary,
+    agent_facts::{AgentFacts, Coverage, News},
     events::{Severity, Transition},
-    fleets::{counters::count, fleet::RevisionReferences},
+    fleets::{
+        counters::{UnchangedOffers, count},
+        fleet::RevisionReferences,
+    },
     rollout::{affected_agents::AffectedAgent, order::Threshold},
 };
 
@@ -40,10 +43,14 @@ pub struct RolloutInputs<'a> {
     pub wanted: Option<&'a str>,
     /// The commit that this revision comes from.
     pub commit: Option<&'a str>,
-    /// All members that have an Agent object, ordered by UID.
-    pub members: &'a [Arc<AgentSummary>],
+    /// All members, ordered by UID.
+    pub members: &'a [Arc<AgentFacts>],
     /// The members whose offer differs between the revisions in the status. `None` until both are loaded.
     pub affected: Option<&'a [AffectedAgent]>,
+    /// The members that run their revision even if they show the other one of the last change.
+    pub unchanged: Option<&'a UnchangedOffers>,
+    /// How recent and how complete the facts of the members are.
+    pub news: &'a News,
     /// Whether the current revision can no longer be loaded, because a user has deleted its Secret.
     pub is_current_lost: bool,
     /// When this replica became the leader.
@@ -59,7 +66,7 @@ pub struct RolloutPlan {
     pub reason: FleetReason,
     /// The events to publish.
     pub events: Vec<Transition>,
-    /// When the verdict of an agent changes by itself.
+    /// How far the news must reach until the verdict of an agent changes by itself.
     pub deadline: Option<Timestamp>,
 }
 
@@ -73,6 +80,24 @@ pub fn advance(fleet: &AgentFleet, inputs: RolloutInputs<'_>, now: Timestamp) ->
     planner.follow_command();
     let waiting = if planner.rollout.phase == RolloutPhase::Progressing { planner.run_step() } else { None };
     planner.finish(waiting)
+}
+
+/// Returns whether the next plan may take the update away from agents: a user has aborted the rollout, or more members
+/// refuse their revision than the status shows. Such a plan comes before all other work.
+#[must_use]
+pub fn may_roll_back(fleet: &AgentFleet, refusals: usize) -> bool {
+    let shown = fleet.status.as_ref().and_then(|status| status.agents.as_ref()).map_or(0, |agents| agents.failed);
+    let has_new_refusals = i64::try_from(refusals).is_ok_and(|refusals| refusals > shown);
+    is_aborted(fleet) || has_new_refusals && fleet.rollout_phase() == RolloutPhase::Progressing
+}
+
+/// Returns whether a user has aborted the rollout, and it is not rolled back yet.
+#[must_use]
+pub fn is_aborted(fleet: &AgentFleet) -> bool {
+    let Some(rollout) = fleet.status.as_ref().and_then(|status| status.rollout.as_ref()) else { return false };
+    let abort = RolloutCommand { verb: RolloutVerb::Abort, attempt: rollout.attempt };
+    let is_running = matches!(rollout.phase, RolloutPhase::Progressing | RolloutPhase::Halted);
+    is_running && fleet.annotations().get(ROLLOUT_ANNOTATION).is_some_and(|text| text.parse() == Ok(abort))
 }
 
 struct RolloutPlanner<'a> {
@@ -191,45 +216,73 @@ impl RolloutPlanner<'_> {
     /// Stops or passes the step. Returns what the rollout waits for, or `None` if it has ended.
     fn run_step(&mut self) -> Option<FleetReason> {
         let Some(affected) = self.inputs.affected else { return Some(FleetReason::Progressing) };
-        let RolloutCounts { given, succeeded, pending, failed, affected: total } = self.evaluate(affected);
+        let unknown = self.evaluate(affected) + self.missing_members();
+        let RolloutCounts { given, succeeded, pending, failed, affected: total } = self.rollout.agents;
         let has_begun = self.rollout.step_number() > 0;
         if self.is_continued() && !matches!(self.next_step(affected), NextStep::Wait) {
             // Failed templates of the whole fleet must not hide the failures of the first step.
             self.rollout.accepted_failures = if has_begun { failed } else { 0 };
             return self.pass_step(affected);
         }
+
         let connected = affected.iter().map(|member| i64::from(member.agent.is_connected())).sum();
         let tolerated = self.fleet.spec.rollout.tolerated_failures(if has_begun { given } else { connected }, total);
         let tolerated = tolerated.max(self.rollout.accepted_failures);
+        if failed > tolerated {
+            self.stop();
+            return None;
+        }
+        // Missing news neither passes a step nor fails it.
+        if unknown > 0 || self.may_miss_members() {
+            return Some(FleetReason::AgentsUnknown);
+        }
+
         let is_for_all = Threshold::of(&self.rollout) == Threshold::All;
         let is_proven = succeeded > 0 || self.rollout.at_once || is_for_all && affected.is_empty();
         let is_passed = !has_begun || is_proven && failed + pending <= tolerated;
-        if failed > tolerated || !is_passed && self.timeout(affected) <= self.now {
+        if !is_passed && self.timeout(affected) <= self.inputs.news.until {
             self.stop();
-            None
-        } else if let Some(end) = self.end_of_join_period() {
+            return None;
+        }
+        if let Some(end) = self.end_of_join_period() {
             self.deadline = self.deadline.into_iter().chain([end]).min();
-            Some(FleetReason::Progressing)
-        } else if self.may_add_agents()
+            return Some(FleetReason::Progressing);
+        }
+        if self.may_add_agents()
             && let Some(threshold) = substitute(&self.rollout, affected, self.now)
         {
             self.begin_step(1, threshold);
             self.evaluate(affected);
-            Some(FleetReason::RollingOut)
-        } else if !is_passed {
-            Some(if connected == 0 { FleetReason::WaitingForAgents } else { FleetReason::RollingOut })
-        } else if self.is_manual() && !self.is_continued() {
-            Some(FleetReason::AwaitingContinue)
-        } else if is_for_all || self.may_add_agents() {
-            self.pass_step(affected)
-        } else {
-            Some(FleetReason::RollingOut)
+            return Some(FleetReason::RollingOut);
         }
+        if !is_passed {
+            return Some(if connected == 0 { FleetReason::WaitingForAgents } else { FleetReason::RollingOut });
+        }
+        if self.is_manual() && !self.is_continued() {
+            return Some(FleetReason::AwaitingContinue);
+        }
+        if is_for_all || self.may_add_agents() { self.pass_step(affected) } else { Some(FleetReason::RollingOut) }
+    }
+
+    /// Returns how many members the previous leader has counted that this one has not heard of yet.
+    fn missing_members(&self) -> i64 {
+        if self.inputs.news.coverage == Coverage::Complete {
+            return 0;
+        }
+        let counted = self.status.agents.as_ref().map_or(0, |agents| agents.matched);
+        let known = i64::try_from(self.inputs.members.len()).unwrap_or(i64::MAX);
+        (counted - known).max(0)
+    }
+
+    /// Returns whether a replica that this leader has not heard from may hold members that no object shows.
+    fn may_miss_members(&self) -> bool {
+        let lacks_objects = self.status.agents.as_ref().is_some_and(|agents| agents.without_object.is_some());
+        lacks_objects && self.inputs.news.coverage == Coverage::Partial
     }
 
     fn end_of_join_period(&self) -> Option<Timestamp> {
         let start = self.rollout.started_at.as_ref().filter(|_| self.rollout.attempt == 1);
-        start.map(|start| after(start.0, JOIN_PERIOD)).filter(|end| self.now < *end)
+        start.map(|start| after(start.0, JOIN_PERIOD)).filter(|end| self.inputs.news.until < *end)
     }
 
     fn next_step(&self, affected: &[AffectedAgent]) -> NextStep {
@@ -252,7 +305,8 @@ impl RolloutPlanner<'_> {
         }
     }
 
-    fn evaluate(&mut self, affected: &[AffectedAgent]) -> RolloutCounts {
+    /// Records the verdicts of the agents in the step. Returns how many of them are unknown.
+    fn evaluate(&mut self, affected: &[AffectedAgent]) -> i64 {
         let (soak, progress_deadline) = self.periods();
         let reached = self.fleet.spec.rollout.steps.iter().take(self.rollout.step_number());
         let criteria = StepCriteria {
@@ -262,13 +316,16 @@ impl RolloutPlanner<'_> {
             soak,
             shortest_soak: reached.map(RolloutStep::soak_time).min().unwrap_or_default(),
             progress_deadline,
+            step_started_at: self.step_started_at(),
             observed_since: self.observed_since(),
             timeout: self.timeout(affected),
-            now: self.now,
+            now: self.inputs.news.until,
         };
-        let StepEvaluation { counts, failures, deadline } = criteria.evaluate(affected);
-        (self.rollout.agents, self.status.failures, self.deadline) = (counts, failures, deadline);
-        counts
+        let StepEvaluation { counts, unknown, failures, deadline } = criteria.evaluate(affected);
+        self.rollout.agents = counts;
+        self.status.failures = failures;
+        self.deadline = deadline;
+        unknown
     }
 
     /// Returns the soak and the progress deadline.
@@ -283,16 +340,20 @@ impl RolloutPlanner<'_> {
         !self.rollout.at_once && step.is_some_and(RolloutStep::is_manual)
     }
 
+    fn step_started_at(&self) -> Timestamp {
+        self.rollout.step_started_at.as_ref().map_or(self.now, |start| start.0)
+    }
+
     fn observed_since(&self) -> Timestamp {
-        self.rollout.step_started_at.as_ref().map_or(self.now, |start| start.0).max(self.inputs.leading_since)
+        self.step_started_at().max(self.inputs.leading_since)
     }
 
     /// Returns when the step has taken too long. The timer runs while an agent is connected and the fleet is
-    /// `Reconciling`. That condition is absent while the rollout waits for a user.
+    /// `Reconciling`. That condition is absent while the rollout waits for a user, or for news.
     fn timeout(&self, affected: &[AffectedAgent]) -> Timestamp {
         let threshold = Threshold::of(&self.rollout);
         let are_all_admitted = affected.iter().all(|member| threshold.includes(member.position(&self.rollout)));
-        let since = |agent: &AgentSummary| {
+        let since = |agent: &AgentFacts| {
             // If all agents have the update, their reconnects must not restart the timer: it may be a crash loop.
             let offered =
                 agent.revision.as_ref().filter(|it| are_all_admitted && it.rollout_epoch >= self.rollout.attempt);
@@ -300,7 +361,8 @@ impl RolloutPlanner<'_> {
             Some(offered.map_or(connected, |offered| connected.min(offered.undisturbed_since)))
         };
         let connected = affected.iter().map(|member| &*member.agent).filter(|agent| agent.is_connected());
-        let silence = connected.clone().map(|agent| silence_period(agent, &self.rollout)).max().unwrap_or_default();
+        let silence =
+            connected.clone().filter_map(|agent| poll_deadline(agent, &self.rollout)).max().unwrap_or_default();
         let connected_since = connected.filter_map(since).min();
         let reconciling = find(&self.status.conditions, ConditionType::Reconciling).filter(|_| self.may_add_agents());
         let Some((connected_since, reconciling)) = connected_since.zip(reconciling) else { return Timestamp::MAX };
@@ -358,12 +420,14 @@ impl RolloutPlanner<'_> {
     fn finish(self, waiting: Option<FleetReason>) -> RolloutPlan {
         let is_paused = self.fleet.spec.rollout.paused && (waiting.is_some() || self.has_new_content());
         let is_frozen = self.is_frozen() && self.has_new_content();
+        let missing = self.missing_members();
         let Self { fleet, inputs, now, mut status, rollout, events, deadline } = self;
         let (phase, failed) = (rollout.phase, rollout.agents.failed);
         status.rollout = (rollout.epoch > 0).then_some(rollout);
         history::truncate(&mut status, &fleet.spec);
         let uid = fleet.metadata.uid.as_deref().unwrap_or_default();
-        let mut counters = count(inputs.members, uid, &RevisionReferences::of(Some(&status)), now);
+        let mut counters = count(inputs.members, uid, &RevisionReferences::of(Some(&status)), inputs.unchanged, now);
+        counters.add_unknown(missing);
         let tolerated = fleet.spec.rollout.tolerated_failures(counters.present, counters.present);
         let reason = match phase {
             _ if is_paused => FleetReason::Paused,
@@ -374,6 +438,7 @@ impl RolloutPlanner<'_> {
             }
             RolloutPhase::RolledBack => FleetReason::RolledBack,
             RolloutPhase::Completed if counters.counts.failed > tolerated => FleetReason::AgentsFailed,
+            RolloutPhase::Completed if counters.counts.unknown.is_some() => FleetReason::AgentsUnknown,
             // A freeze can last for weeks, so it must not hide a failure.
             RolloutPhase::Completed if is_frozen => FleetReason::Frozen,
             RolloutPhase::Completed => FleetReason::Completed,
@@ -382,6 +447,14 @@ impl RolloutPlanner<'_> {
             status.failures = counters.failures;
         } else {
             counters.counts.failed = counters.counts.failed.max(failed);
+        }
+        // It is not known yet whose offer changes, so it is too early to say that a member is out of date.
+        if reason == FleetReason::Progressing
+            && inputs.affected.is_none()
+            && let Some(previous) = &status.agents
+        {
+            let counts = &mut counters.counts;
+            counts.up_to_date = counts.up_to_date.max(previous.up_to_date.min(counts.connected));
         }
         status.agents = Some(counters.counts);
         RolloutPlan { status, reason, events, deadline }

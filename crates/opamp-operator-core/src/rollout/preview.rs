@@ -6,10 +6,7 @@ use jiff::Timestamp;
 use opamp::InstanceUid;
 use opamp_operator_api::rollout::{RolloutStatus, RolloutStrategy};
 
-use super::{
-    steps::{NextStep, next_step},
-    verdict::silence_period,
-};
+use super::steps::{NextStep, next_step};
 use crate::rollout::{affected_agents::AffectedAgent, order::Threshold};
 
 /// A future step.
@@ -34,8 +31,8 @@ pub fn preview(
     while connected.clone().next().is_some() {
         if let Some(step) = strategy.step(rollout.step_number()) {
             let given = connected.clone().filter(|member| Threshold::of(&rollout).includes(member.position(&rollout)));
-            let silence = given.clone().map(|member| silence_period(&member.agent, &rollout)).max().unwrap_or_default();
-            let duration = (rollout.at_once || !step.is_manual()).then(|| step.soak_time() + silence);
+
+            let duration = (rollout.at_once || !step.is_manual()).then(|| step.soak_time());
             steps.push(StepPreview { agents: given.map(|member| member.agent.uid).collect(), duration });
         }
         match next_step(&strategy.steps, &rollout, affected, now) {

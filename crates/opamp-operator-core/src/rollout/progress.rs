@@ -10,9 +10,9 @@ use opamp::{
 };
 use opamp_operator_api::{
     agent::{AgentConnectionSettings, AgentStatus},
-    condition::find,
     reasons::AgentReason,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::{agent_summary::offer_state::parse_state, rollout::offer_kinds::result_rules};
 
@@ -20,8 +20,11 @@ use crate::{agent_summary::offer_state::parse_state, rollout::offer_kinds::resul
 /// there are at most twenty.
 pub const FAILURE_LIMIT: usize = 500;
 
+/// The reason of a refusal of connection settings. All other reasons are those of conditions.
+const SETTINGS_FAILED: &str = "ConnectionSettingsFailed";
+
 /// What an agent has done with the offers of its revision.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum OfferProgress {
     /// It has applied all offers, or cannot report on them.
     Applied,
@@ -37,67 +40,123 @@ pub enum OfferProgress {
 }
 
 /// Why an agent does not use what its fleet offers.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct RefusedOffer {
     /// The reason in one word.
-    pub reason: &'static str,
+    pub reason: Box<str>,
     /// The error, at most 500 bytes of it.
     pub message: Box<str>,
     /// When the agent reported the failure. `None` if the operator has found it.
     pub at: Option<Timestamp>,
 }
 
+impl RefusedOffer {
+    /// Returns the reason for an Event, which must be one of a fixed set of words.
+    #[must_use]
+    pub fn fixed_reason(&self) -> &'static str {
+        AgentReason::from_name(&self.reason).map_or(SETTINGS_FAILED, |reason| reason.declaration().name)
+    }
+}
+
+/// The result of each kind of offer.
+pub struct OfferResults<'a> {
+    /// The reason and the message of each condition.
+    pub reasons: &'a [(AgentReason, String)],
+    /// When the agent last reported that a configuration has failed.
+    pub config_failed_at: Option<Timestamp>,
+    /// The result of the connection settings, which have no condition.
+    pub settings: SettingsResult<'a>,
+}
+
+/// What an agent has done with its connection settings.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub enum SettingsResult<'a> {
+    /// It uses them, is offered none, or cannot report on them.
+    Applied,
+    /// It has not reported on them.
+    Unanswered,
+    /// It is trying them.
+    Applying,
+    /// They have failed with this error at this time.
+    Failed(&'a str, Timestamp),
+}
+
 impl OfferProgress {
-    /// Reads the progress from the status of an Agent. The first rule that applies decides.
-    pub(crate) fn of(status: &AgentStatus) -> Self {
-        if let Some(refused) = Self::refused_by_condition(status) {
+    /// Combines the results. The first rule that applies decides.
+    #[must_use]
+    pub fn combine(results: &OfferResults<'_>) -> Self {
+        if let Some(refused) = Self::refused_by_condition(results) {
             return refused;
         }
-        let settings = settings_to_report_on(status);
-        if let Some(settings) = settings
-            && let Some(failed) = &settings.failed
-            && settings.offered.as_ref() == Some(&failed.hash)
-        {
-            return Self::refused("ConnectionSettingsFailed", &failed.error, Some(failed.at.0));
+        if let SettingsResult::Failed(error, at) = results.settings {
+            return Self::refused(SETTINGS_FAILED, error, Some(at));
         }
         let mut unfinished = OfferKind::ALL.into_iter().flat_map(|kind| result_rules(kind).unfinished);
-        if unfinished.any(|reason| condition_with(status, *reason).is_some()) {
+        if unfinished.any(|reason| results.message_of(*reason).is_some()) {
             return Self::Applying;
         }
-        let settings_state = settings.and_then(|settings| parse_state(settings.status.as_deref()?));
-        if settings_state == Some(OfferState::Applying) {
+        if results.settings == SettingsResult::Applying {
             return Self::Connecting;
         }
-        let is_config_unanswered = condition_with(status, AgentReason::Pending).is_some();
-        let are_settings_unanswered = settings.is_some_and(|settings| settings.offered != settings.last_reported);
-        if is_config_unanswered || are_settings_unanswered {
+        if results.message_of(AgentReason::Pending).is_some() || results.settings == SettingsResult::Unanswered {
             return Self::Unanswered;
         }
         Self::Applied
     }
 
+    /// Reads the progress from the status of an Agent.
+    pub(crate) fn of(status: &AgentStatus) -> Self {
+        let reason = |condition: &Condition| {
+            let reason = AgentReason::from_name(&condition.reason)?;
+            (reason.condition().as_str() == condition.type_).then(|| (reason, condition.message.clone()))
+        };
+        Self::combine(&OfferResults {
+            reasons: &status.conditions.iter().filter_map(reason).collect::<Vec<_>>(),
+            config_failed_at: config_failed_at(status),
+            settings: settings_to_report_on(status).map_or(SettingsResult::Applied, SettingsResult::of),
+        })
+    }
+
     /// Returns the first refusal that a condition shows.
-    fn refused_by_condition(status: &AgentStatus) -> Option<Self> {
+    fn refused_by_condition(results: &OfferResults<'_>) -> Option<Self> {
         // A failed prerequisite explains more than the configuration that depends on it.
         let mut kinds = OfferKind::ALL.map(result_rules);
         kinds.sort_by_key(|rules| rules.prerequisite.is_none());
         for &reason in kinds.iter().flat_map(|rules| rules.refusals) {
-            let Some(condition) = condition_with(status, reason) else { continue };
-            let at = if reason == AgentReason::ConfigFailed { config_failed_at(status) } else { None };
-            return Some(Self::refused(reason.declaration().name, &condition.message, at));
+            let Some(message) = results.message_of(reason) else { continue };
+            let at = if reason == AgentReason::ConfigFailed { results.config_failed_at } else { None };
+            return Some(Self::refused(reason.declaration().name, message, at));
         }
         None
     }
 
-    fn refused(reason: &'static str, message: &str, at: Option<Timestamp>) -> Self {
-        Self::Refused(Box::new(RefusedOffer { reason, message: shorten(message, FAILURE_LIMIT).into(), at }))
+    fn refused(reason: &str, message: &str, at: Option<Timestamp>) -> Self {
+        let message = shorten(message, FAILURE_LIMIT).into();
+        Self::Refused(Box::new(RefusedOffer { reason: reason.into(), message, at }))
     }
 }
 
-/// Returns the condition to which a reason belongs, if it has this reason now.
-fn condition_with(status: &AgentStatus, reason: AgentReason) -> Option<&Condition> {
-    let condition = find(&status.conditions, reason.condition())?;
-    (AgentReason::from_name(&condition.reason) == Some(reason)).then_some(condition)
+impl OfferResults<'_> {
+    /// Returns the message of the condition that has this reason now.
+    fn message_of(&self, wanted: AgentReason) -> Option<&str> {
+        self.reasons.iter().find(|(reason, _)| *reason == wanted).map(|(_, message)| &**message)
+    }
+}
+
+impl<'a> SettingsResult<'a> {
+    /// Returns the result of offered settings, for an agent that can report it.
+    #[must_use]
+    pub fn of(settings: &'a AgentConnectionSettings) -> Self {
+        if let Some(failed) = &settings.failed
+            && settings.offered.as_ref() == Some(&failed.hash)
+        {
+            return Self::Failed(&failed.error, failed.at.0);
+        }
+        if settings.status.as_deref().and_then(parse_state) == Some(OfferState::Applying) {
+            return Self::Applying;
+        }
+        if settings.offered == settings.last_reported { Self::Applied } else { Self::Unanswered }
+    }
 }
 
 fn config_failed_at(status: &AgentStatus) -> Option<Timestamp> {

@@ -35,6 +35,18 @@ pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatu
             let promote = run(RolloutVerb::Promote);
             format!("{progress}; waiting for agents to connect. If they will not, promote the revision: {promote}")
         }
+        (phase, FleetReason::AgentsUnknown) => {
+            let agents = status.agents.clone().unwrap_or_default();
+            let unknown = match agents.unknown {
+                Some(unknown) => format!("the state of {unknown} of {} agents is unknown", agents.matched),
+                None => "the fleet may have agents whose state is unknown".into(),
+            };
+            if phase == RolloutPhase::Completed {
+                unknown
+            } else {
+                format!("{unknown}, so the rollout waits; {progress}")
+            }
+        }
         (_, FleetReason::AwaitingContinue) => {
             format!("{progress}. To continue: {}", run(RolloutVerb::Continue(rollout.step_number())))
         }

@@ -1,11 +1,10 @@
-//! Decides from its status whether the update has succeeded on an agent.
+//! Decides from its facts whether the update has succeeded on an agent.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 use opamp::session::SILENCE_LIMIT;
 use opamp_operator_api::{
-    agent::AgentTransport,
     agent_fleet::AgentFailure,
     condition::ConditionStatus,
     reasons::AgentReason,
@@ -13,17 +12,23 @@ use opamp_operator_api::{
 };
 
 use crate::{
-    agent_summary::{AgentSummary, RevisionSummary},
+    agent_facts::{AgentFacts, ConditionFacts, RevisionFacts},
     fleets::counters::add_failure,
     rollout::{affected_agents::AffectedAgent, order::Threshold, progress::OfferProgress},
 };
 
 /// One restart may be part of applying the update, or a coincidence.
 const CRASH_LOOP_RESTARTS: i32 = 2;
+/// An agent that has missed this many polls has stopped.
+const MISSED_POLLS: u32 = 3;
+/// How long agents need to find another replica.
+const RETURN_PERIOD: Duration = Duration::from_secs(60);
 const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
 
 enum AgentVerdict<'a> {
     NotCounted,
+    /// Its replica is silent.
+    Unknown,
     Succeeded,
     /// The verdict changes at this time, unless the agent reports something before.
     Pending(Timestamp),
@@ -35,6 +40,8 @@ enum AgentVerdict<'a> {
 #[derive(Default)]
 pub(super) struct StepEvaluation {
     pub counts: RolloutCounts,
+    /// How many of the pending agents are unknown.
+    pub unknown: i64,
     pub failures: Vec<AgentFailure>,
     /// When the next verdict changes by itself.
     pub deadline: Option<Timestamp>,
@@ -49,10 +56,14 @@ pub(super) struct StepCriteria<'a> {
     /// The shortest soak of this step and the earlier ones.
     pub shortest_soak: Duration,
     pub progress_deadline: Duration,
-    /// No period starts earlier: the step has begun, or this replica has become the leader.
+    /// No soak starts earlier.
+    pub step_started_at: Timestamp,
+    /// No deadline starts earlier: the step has begun, or this replica has become the leader. After an outage of the
+    /// operator, agents need time to return.
     pub observed_since: Timestamp,
     /// When all agents that are still pending have failed.
     pub timeout: Timestamp,
+    /// The time until which the facts are complete.
     pub now: Timestamp,
 }
 
@@ -60,13 +71,27 @@ pub(super) fn after(start: Timestamp, period: Duration) -> Timestamp {
     start.checked_add(period).unwrap_or(Timestamp::MAX)
 }
 
-/// Returns how much longer than `soak` an agent must appear to be connected. An agent that polls does so until it has
-/// been silent for minutes. Without this wait in the first step, agents that the update has killed would pass all steps.
-pub(super) fn silence_period(agent: &AgentSummary, rollout: &RolloutStatus) -> Duration {
-    let polls = agent.connection.as_ref().is_some_and(|connection| connection.transport == AgentTransport::Http);
-    let is_first = polls && rollout.step_number() == 1 && Threshold::of(rollout) != Threshold::All;
-    let reason = agent.connected.as_ref().and_then(|connected| connected.reason);
-    if is_first || reason == Some(AgentReason::HeartbeatMissing) { SILENCE_LIMIT } else { Duration::ZERO }
+/// Returns how long the next poll of an agent may take, if the agent must prove with it that it is alive. An agent that
+/// polls looks connected until it has been silent for minutes. Without this proof in the first step, agents that the
+/// update has killed would pass all steps.
+pub(super) fn poll_deadline(agent: &AgentFacts, rollout: &RolloutStatus) -> Option<Duration> {
+    if rollout.step_number() != 1 || Threshold::of(rollout) == Threshold::All {
+        return None;
+    }
+    Some(agent.session?.poll_interval?.saturating_mul(MISSED_POLLS))
+}
+
+/// Returns whether an agent had run its revision for `soak` when it was last known to be alive.
+fn has_soaked_before_leaving(since: Timestamp, soak: Duration, left: ConditionFacts) -> bool {
+    if soak.is_zero() {
+        return true;
+    }
+    // Nobody knows how long before that its replica has failed.
+    if left.reason == Some(AgentReason::ReplicaGone) {
+        return false;
+    }
+    let silence = if left.reason == Some(AgentReason::HeartbeatMissing) { SILENCE_LIMIT } else { Duration::ZERO };
+    after(since, soak + silence) <= left.since
 }
 
 impl StepCriteria<'_> {
@@ -86,6 +111,10 @@ impl StepCriteria<'_> {
             match verdict {
                 AgentVerdict::NotCounted => continue,
                 AgentVerdict::Succeeded => all.counts.succeeded += 1,
+                AgentVerdict::Unknown => {
+                    all.counts.pending += 1;
+                    all.unknown += 1;
+                }
                 AgentVerdict::Pending(until) => {
                     all.counts.pending += 1;
                     all.deadline = Some(all.deadline.map_or(until, |earliest| earliest.min(until)));
@@ -100,14 +129,18 @@ impl StepCriteria<'_> {
         all
     }
 
-    fn verdict<'a>(&self, agent: &'a AgentSummary, progress: &OfferProgress) -> AgentVerdict<'a> {
+    fn verdict<'a>(&self, agent: &'a AgentFacts, progress: &OfferProgress) -> AgentVerdict<'a> {
         let offered = agent.revision.as_ref().filter(|revision| {
             (&*revision.hash, &*revision.fleet_uid) == (self.update, self.fleet_uid)
                 && revision.rollout_epoch >= self.rollout.attempt
         });
+        if agent.is_unknown {
+            let refusal = offered.and_then(|revision| self.refusal(agent, revision));
+            return refusal.filter(|it| matches!(it, AgentVerdict::Failed(..))).unwrap_or(AgentVerdict::Unknown);
+        }
         // In a fleet of short-lived agents, there is always a new one. It must not delay the rollout.
-        let is_new = agent.created > self.rollout.step_started_at.as_ref().map(|time| time.0);
-        let has_joined = agent.created > self.rollout.started_at.as_ref().map(|time| time.0);
+        let is_new = agent.joined > self.new_after();
+        let has_joined = agent.joined > self.rollout.started_at.as_ref().map(|time| time.0);
         let verdict = match offered {
             Some(revision) => self.refusal(agent, revision).unwrap_or_else(|| self.progress(agent, revision, progress)),
             None if agent.is_connected() => AgentVerdict::Pending(self.timeout),
@@ -128,13 +161,22 @@ impl StepCriteria<'_> {
         }
     }
 
-    fn refusal<'a>(&self, agent: &'a AgentSummary, revision: &RevisionSummary) -> Option<AgentVerdict<'a>> {
+    /// Returns after which time an agent has joined during the step. If the leader has changed, agents without an
+    /// object may only be returning from the previous one.
+    fn new_after(&self) -> Option<Timestamp> {
+        if self.observed_since > self.step_started_at {
+            return Some(after(self.observed_since, self.progress_deadline.min(RETURN_PERIOD)));
+        }
+        self.rollout.step_started_at.as_ref().map(|time| time.0)
+    }
+
+    fn refusal<'a>(&self, agent: &'a AgentFacts, revision: &RevisionFacts) -> Option<AgentVerdict<'a>> {
         let OfferProgress::Refused(refusal) = &agent.progress else {
             let crash_loop = AgentVerdict::Failed("CrashLoop", "the agent restarted twice within 10 minutes");
             let is_recent = self.now.duration_since(revision.undisturbed_since) < RESTART_WINDOW;
             return (is_recent && revision.restarts >= CRASH_LOOP_RESTARTS).then_some(crash_loop);
         };
-        let failed = AgentVerdict::Failed(refusal.reason, &refusal.message);
+        let failed = AgentVerdict::Failed(&refusal.reason, &refusal.message);
         // The agent's replica offers again what failed in an earlier attempt.
         let is_old = refusal.at.zip(self.rollout.started_at.as_ref()).is_some_and(|(at, start)| at < start.0);
         Some(if is_old { self.once(revision.undisturbed_since, self.progress_deadline, failed) } else { failed })
@@ -142,39 +184,60 @@ impl StepCriteria<'_> {
 
     fn progress(
         &self,
-        agent: &AgentSummary,
-        revision: &RevisionSummary,
+        agent: &AgentFacts,
+        revision: &RevisionFacts,
         progress: &OfferProgress,
     ) -> AgentVerdict<'static> {
         let health = agent.healthy.as_ref().filter(|_| !revision.was_unhealthy);
         let is_unhealthy = health.is_some_and(|health| health.status == ConditionStatus::False);
         let changes = [health, agent.config_applied.as_ref()].into_iter().flatten().map(|condition| condition.since);
-        let session = agent.connection.as_ref().map(|connection| connection.since);
+        let session = agent.session.map(|session| session.connected_since());
         let since = changes.chain(session).fold(revision.undisturbed_since, Timestamp::max);
         let late = |since, why| self.once(since, self.progress_deadline, AgentVerdict::Failed(DEADLINE_EXCEEDED, why));
-        let silence = silence_period(agent, self.rollout);
-        if let Some(left) = agent.connected.as_ref().filter(|_| !agent.is_connected()).map(|it| it.since) {
+
+        if let Some(left) = agent.connected.filter(|_| !agent.is_connected()) {
             let was_working = *progress == OfferProgress::Applied && !is_unhealthy;
-            let has_soaked = |soak: Duration| was_working && (soak.is_zero() || after(since, soak + silence) <= left);
-            let has_left_before = self.rollout.step_started_at.as_ref().is_some_and(|start| left < start.0);
+            let last_poll = poll_deadline(agent, self.rollout).and(agent.session).map(|session| session.heard_at);
+            let has_soaked = |soak: Duration| {
+                let has_polled = last_poll.is_none_or(|last_poll| after(since, soak) <= last_poll);
+                was_working && has_polled && has_soaked_before_leaving(since, soak, left)
+            };
+            let has_left_before = self.rollout.step_started_at.as_ref().is_some_and(|start| left.since < start.0);
             return if has_left_before && has_soaked(self.shortest_soak) {
                 AgentVerdict::NotCounted
             } else if has_soaked(self.soak) {
                 AgentVerdict::Succeeded
             } else {
-                late(left, "the agent disconnected after it was offered the update")
+                late(left.since, "the agent disconnected after it was offered the update")
             };
         }
         match progress {
             _ if is_unhealthy => late(since, "the agent is unhealthy; see its status.health"),
-            OfferProgress::Applied => self.once(since, self.soak + silence, AgentVerdict::Succeeded),
+            OfferProgress::Applied => self.soak(agent, since, self.soak),
             OfferProgress::Connecting => AgentVerdict::Pending(self.timeout),
             // Old supervisors do not report content that they already have.
             OfferProgress::Unanswered => {
-                self.once(since, self.progress_deadline.max(self.soak + silence), AgentVerdict::Succeeded)
+                self.soak(agent, since.max(self.observed_since), self.progress_deadline.max(self.soak))
             }
             OfferProgress::Applying | OfferProgress::Refused(_) => late(since, "the agent has not applied the update"),
         }
+    }
+
+    /// Returns the verdict of a connected agent that succeeds if it stays as it is for `period`.
+    fn soak(&self, agent: &AgentFacts, since: Timestamp, period: Duration) -> AgentVerdict<'static> {
+        let end = after(since.max(self.step_started_at), period);
+        if self.now < end {
+            return AgentVerdict::Pending(end);
+        }
+        if let Some(deadline) = poll_deadline(agent, self.rollout)
+            && let Some(session) = agent.session
+            && session.heard_at < end
+        {
+            let failed =
+                AgentVerdict::Failed(DEADLINE_EXCEEDED, "the agent stopped polling after it was offered the update");
+            return self.once(after(session.heard_at.max(since), deadline), self.progress_deadline, failed);
+        }
+        AgentVerdict::Succeeded
     }
 
     /// Returns `verdict` once a state has lasted for `period`.

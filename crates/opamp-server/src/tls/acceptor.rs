@@ -69,7 +69,9 @@ impl ListenerTls {
         };
         let mut config = builder.with_cert_resolver(Arc::clone(&self.certificate) as _);
         config.alpn_protocols = vec![PROTOCOL.to_vec()];
-        config.ticketer = Arc::clone(&self.ticketer);
+        if !self.clients.as_ref().is_some_and(|clients| clients.is_required()) {
+            config.ticketer = Arc::clone(&self.ticketer);
+        }
         // One ticket is sufficient: a client gets another one each time it resumes the session.
         config.send_tls13_tickets = 1;
         config.session_storage = Arc::new(NoServerSessionStorage {});

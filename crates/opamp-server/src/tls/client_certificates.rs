@@ -26,6 +26,12 @@ pub trait ClientCertificates: fmt::Debug + Send + Sync + 'static {
         remote: SocketAddr,
         now: UnixTime,
     ) -> Result<(), CertificateFault>;
+
+    /// Returns whether a client without a certificate fails its handshake. The server then resumes no session, so
+    /// that each connection has passed [`Self::verify`].
+    fn is_required(&self) -> bool {
+        false
+    }
 }
 
 /// Why a client's certificate is invalid. The client receives the corresponding alert (RFC 8446 §6.2, AMB-43).
@@ -104,7 +110,7 @@ pub(super) struct Verifier {
 
 impl ClientCertVerifier for Verifier {
     fn client_auth_mandatory(&self) -> bool {
-        false
+        self.certificates.is_required()
     }
 
     /// Returns no CA names. The list would reveal the CAs of all tenants, and clients would not present certificates

@@ -102,6 +102,12 @@ impl ServerCertificate {
         self.current.load().as_ref().is_some_and(|current| current.key.cert.first() == Some(certificate))
     }
 
+    /// Returns the certificate with its key, for a program that also presents it as a client.
+    #[must_use]
+    pub fn certified_key(&self) -> Option<Arc<CertifiedKey>> {
+        self.current.load().as_ref().map(|current| Arc::clone(&current.key))
+    }
+
     /// Returns when the current certificate expires, or `None` if there is no certificate.
     #[must_use]
     pub fn not_after(&self) -> Option<Timestamp> {
@@ -137,7 +143,7 @@ fn not_after(certificate: &CertificateDer<'_>) -> Option<Timestamp> {
 
 impl ResolvesServerCert for ServerCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.current.load().as_ref().map(|current| Arc::clone(&current.key))
+        self.certified_key()
     }
 }
 

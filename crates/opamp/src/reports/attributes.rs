@@ -33,6 +33,12 @@ impl Attributes {
     pub fn get(&self, key: &str) -> Option<&str> {
         self.identifying.get(key).or_else(|| self.non_identifying.get(key))
     }
+
+    /// Returns the memory of the attributes in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.identifying.memory_bytes() + self.non_identifying.memory_bytes()
+    }
 }
 
 /// Converts attribute values to text. Strings stay as they are, all other types become JSON. Bytes are encoded as

@@ -78,6 +78,7 @@ pub struct Session {
     last_message: Option<MessageKey>,
     gaps: GapLimiter,
     full_state_request: ReportRequest,
+    completeness: Completeness,
     /// `None` unless the server needs the components, to save memory.
     components_request: Option<Box<ReportRequest>>,
     /// `None` for the kinds that the agent never got, to save memory.
@@ -113,6 +114,13 @@ pub struct RestoredState {
     pub available_components: Option<Box<ComponentsSummary>>,
 }
 
+/// Whether a session has seen all reports of its agent since a full one.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Completeness {
+    Complete,
+    Partial,
+}
+
 impl Session {
     /// Creates a session from the remembered state. `None` means that the server has never seen the agent.
     #[must_use]
@@ -123,6 +131,7 @@ impl Session {
             last_message: None,
             gaps: GapLimiter::default(),
             full_state_request: ReportRequest::default(),
+            completeness: Completeness::Partial,
             components_request: None,
             offers: PerKind::default(),
             queue: None,
@@ -176,6 +185,12 @@ impl Session {
     #[must_use]
     pub fn record(&self) -> &AgentRecord {
         &self.record
+    }
+
+    /// Returns whether the record may be out of date, because messages were lost or went to another server.
+    #[must_use]
+    pub fn may_have_missed_reports(&self) -> bool {
+        self.completeness == Completeness::Partial
     }
 
     /// Returns the agent's current or last presence. `None` if the agent has sent no message yet, or only a request for

@@ -114,7 +114,8 @@ impl Presence {
     }
 
     /// Returns the longest interval between two messages. `None` until the agent has sent a few messages.
-    pub(super) fn longest_interval(&self) -> Option<Duration> {
+    #[must_use]
+    pub fn longest_interval(&self) -> Option<Duration> {
         (self.messages >= SETTLED_AFTER_MESSAGES).then(|| Duration::from_secs(self.expected_within_seconds.into()))
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    Session,
+    Completeness, Session,
     effects::{Changed, Effects},
     sequence::SequenceOrder,
 };
@@ -88,6 +88,11 @@ impl Session {
         let is_complete = is_complete(message, self.record.capabilities);
         if is_complete {
             self.full_state_request.close();
+        }
+        if message.agent_description.is_some() {
+            self.completeness = Completeness::Complete;
+        } else if order != SequenceOrder::Next {
+            self.completeness = Completeness::Partial;
         }
         // No capability promises such a status, but the agent has reported it to an earlier process.
         let lacks_status = OfferKind::ALL.into_iter().any(|kind| {

@@ -14,7 +14,10 @@ use super::rules::{StatusRules, failed_offer, read_failed_offer};
 use crate::agents::status::view::{AgentView, ConnectionSettingsView, IssuedCertificateView};
 
 pub(super) const RULES: StatusRules = StatusRules {
-    render: |view, record, status| status.connection_settings = connection_settings(view, record, status),
+    render: |view, record, status| {
+        status.connection_settings =
+            connection_settings(view, record, status.connection_settings.take().unwrap_or_default());
+    },
     read_back: |status| {
         let failed = read_failed_offer(status.connection_settings.as_ref()?.failed.as_ref(), status);
         Some(OfferStatus { report: None, failed })
@@ -23,12 +26,11 @@ pub(super) const RULES: StatusRules = StatusRules {
 };
 
 /// Returns the offered settings and their result.
-fn connection_settings(
+pub fn connection_settings(
     view: &AgentView,
     record: &AgentRecord,
-    previous: &AgentStatus,
+    previous: AgentConnectionSettings,
 ) -> Option<AgentConnectionSettings> {
-    let previous = previous.connection_settings.clone().unwrap_or_default();
     let report = record.offers[OfferKind::ConnectionSettings].report.as_deref();
     let mut status = AgentConnectionSettings {
         offered: offered(view, record, previous.offered),
@@ -121,8 +123,7 @@ mod tests {
     }
 
     fn shown(view: &AgentView, earlier: Option<&AgentConnectionSettings>) -> Option<AgentConnectionSettings> {
-        let previous = AgentStatus { connection_settings: earlier.cloned(), ..AgentStatus::default() };
-        connection_settings(view, &view.record, &previous)
+        connection_settings(view, &view.record, earlier.cloned().unwrap_or_default())
     }
 
     fn failed_status() -> FailedConfigStatus {

@@ -32,23 +32,35 @@ fn remote_config(view: &AgentView, record: &AgentRecord, previous: &AgentStatus)
         Some(FleetOfferView::NoRevision | FleetOfferView::NotRendered { .. }) | None => previous.offered,
     };
     let report = record.offers[OfferKind::RemoteConfig].report.as_deref();
-    let status = AgentRemoteConfig {
+    let last_reported = report.filter(|report| !report.hash.is_empty()).map(|report| hex::encode(&report.hash));
+    let failed = failed_offer(record.offers[OfferKind::RemoteConfig].failed.as_deref(), report, previous.failed);
+    let mut status = AgentRemoteConfig {
         offered,
-        last_reported: report.filter(|report| !report.hash.is_empty()).map(|report| hex::encode(&report.hash)),
+        last_reported,
         status: report.map(|report| format_state(report.state)),
-        error: report.map(|report| shorten(&report.error, SHORT_ERROR_LIMIT)).unwrap_or_default(),
+        error: String::new(),
         since: report.map(|report| Time(report.since)),
-        failed: failed_offer(record.offers[OfferKind::RemoteConfig].failed.as_deref(), report, previous.failed),
+        failed,
     };
+    let error = report.map(|report| shorten(&report.error, SHORT_ERROR_LIMIT));
+    status.error = error.filter(|error| Some(&**error) != error_of_failure(&status)).unwrap_or_default();
     (status != AgentRemoteConfig::default()).then_some(status)
+}
+
+/// Returns the error in `failed`, if the last report is about that failure. `error` does not repeat it.
+fn error_of_failure(status: &AgentRemoteConfig) -> Option<&str> {
+    let failed = status.failed.as_ref().filter(|failed| status.last_reported.as_ref() == Some(&failed.hash))?;
+    let has_failed = status.status.as_deref().and_then(parse_state) == Some(OfferState::Failed);
+    has_failed.then_some(&failed.error)
 }
 
 fn read_report(status: &AgentStatus) -> Option<OfferReport> {
     let reported = status.remote_config.as_ref()?;
+    let error = error_of_failure(reported).filter(|_| reported.error.is_empty()).unwrap_or(&reported.error);
     Some(OfferReport {
         hash: hex::decode(reported.last_reported.as_deref().unwrap_or_default()).ok()?,
         state: reported.status.as_deref().and_then(parse_state).unwrap_or(OfferState::Unset),
-        error: complete_error(&reported.error, status),
+        error: complete_error(error, status),
         since: reported.since.as_ref()?.0,
     })
 }

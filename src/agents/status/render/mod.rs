@@ -23,7 +23,7 @@ use opamp_operator_api::{
     pod::PodReference,
     rollout::AssignedRevision,
 };
-use opamp_operator_core::rollout::offered_revision::AgentNews;
+use opamp_operator_core::agent_facts::RevisionFacts;
 
 use super::{
     conditions::desired_conditions,
@@ -31,10 +31,7 @@ use super::{
     offers::{connection_settings::certificate, status_rules},
     view::{AgentView, EffectiveConfigTextView, EffectiveConfigView, LivenessView},
 };
-use crate::{
-    agents::{status::view::ConnectionSettingsView, writer::component_names::names_key},
-    kubernetes::leases::HolderIdentity,
-};
+use crate::{agents::writer::component_names::names_key, kubernetes::leases::HolderIdentity};
 
 /// The maximum length in bytes of a status word or a component path.
 const WORD_LIMIT: usize = 96;
@@ -60,19 +57,13 @@ pub struct RenderContext<'a> {
 /// keeps its previous value. So a restarted operator does not clear values that the agent will soon report again.
 #[must_use]
 pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'_>) -> AgentStatus {
-    let mut record = view.record.clone();
-    let has_reported = record.offers[OfferKind::RemoteConfig].report.is_some();
-    if !has_reported && record.capabilities.has(Capability::ReportsRemoteConfig) {
-        // `ConfigApplied` compares this report with the current offer.
-        let known = (status_rules(OfferKind::RemoteConfig).read_back)(previous);
-        record.offers[OfferKind::RemoteConfig].report = known.and_then(|known| known.report);
-    }
+    let record = complete_record(&view.record, previous);
     let mut status = AgentStatus {
         observed_generation: context.generation,
         fleet: view.fleet().map(|fleet| fleet.name.clone()),
         last_fleet: if view.fleet().is_some() { None } else { previous.fleet_or_last() },
         connection: Some(connection(view, previous, context)),
-        revision: revision(view, previous, context.now),
+        revision: revision(view, previous),
         attributes: record.description.as_ref().map(attributes).or_else(|| previous.attributes.clone()),
         capabilities: record.capabilities.names(),
         health: health(&record, previous),
@@ -88,6 +79,18 @@ pub fn render(view: &AgentView, previous: &AgentStatus, context: RenderContext<'
         (status_rules(kind).render)(view, &record, &mut status);
     }
     status
+}
+
+/// Adds the last report about a configuration from a status, if the agent has sent none to this process.
+/// `ConfigApplied` compares this report with the current offer.
+pub(super) fn complete_record(reported: &AgentRecord, previous: &AgentStatus) -> AgentRecord {
+    let mut record = reported.clone();
+    let has_reported = record.offers[OfferKind::RemoteConfig].report.is_some();
+    if !has_reported && record.capabilities.has(Capability::ReportsRemoteConfig) {
+        let known = (status_rules(OfferKind::RemoteConfig).read_back)(previous);
+        record.offers[OfferKind::RemoteConfig].report = known.and_then(|known| known.report);
+    }
+    record
 }
 
 fn connection(view: &AgentView, previous: &AgentStatus, context: RenderContext<'_>) -> ConnectionStatus {
@@ -125,15 +128,9 @@ fn reoffer(view: &AgentView, previous: &AgentStatus) -> Option<Reoffer> {
 }
 
 /// Returns the revision that the fleet offers. If there is no offer, the status keeps the previous one.
-fn revision(view: &AgentView, previous: &AgentStatus, now: Timestamp) -> Option<AssignedRevision> {
-    let Some(offered) = view.fleet().and_then(|fleet| fleet.offer.revision()) else {
-        return previous.revision.clone();
-    };
-    let agent = AgentNews {
-        started_at: view.record.health.as_ref().and_then(|health| health.started_at),
-        has_all_settings: matches!(view.connection_settings, ConnectionSettingsView::Offered(_)),
-    };
-    Some(offered.to_status(previous, agent, now))
+fn revision(view: &AgentView, previous: &AgentStatus) -> Option<AssignedRevision> {
+    let offered = view.facts.as_ref().and_then(|facts| facts.revision.as_ref());
+    offered.map(RevisionFacts::to_status).or_else(|| previous.revision.clone())
 }
 
 /// Returns the attributes in the form of the status.

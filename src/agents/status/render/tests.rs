@@ -65,7 +65,10 @@ fn fully_reported() -> AgentView {
         })),
         offers: PerKind::default().with(
             OfferKind::RemoteConfig,
-            OfferStatus { report: Some(Box::new(report(OfferState::Failed))), failed: Some(Box::new(failed)) },
+            OfferStatus {
+                report: Some(Box::new(OfferReport { error: "bad".into(), ..report(OfferState::Failed) })),
+                failed: Some(Box::new(failed)),
+            },
         ),
         effective_config: Some(EffectiveConfigSummary { hash: [7; 32], size: 5_120, roles: None }.into()),
         available_components: Some(ComponentsSummary { hash: vec![9; 32], count: Some(87), names: None }.into()),
@@ -103,7 +106,8 @@ fn config_applied_contains_the_full_error_and_other_fields_its_cause() {
     let message = |kind| find(&status.conditions, kind).expect("the condition").message.clone();
     assert_eq!(message(ConditionType::ConfigApplied), refusal());
     let config = status.remote_config.clone().expect("a configuration");
-    for brief in [message(ConditionType::Ready), config.error, config.failed.expect("it failed").error] {
+    assert_eq!(config.error, "", "`failed` has it");
+    for brief in [message(ConditionType::Ready), config.failed.expect("it failed").error] {
         assert!(brief.len() <= 200 && brief.ends_with("has invalid keys: endpont"), "{brief}");
     }
 }

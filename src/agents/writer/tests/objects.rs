@@ -282,3 +282,40 @@ async fn move_keeps_the_old_object_if_a_user_has_just_excluded_the_agent() {
         assert_eq!(harness.server.object("telemetry", &name).is_some(), is_kept, "{access}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn beyond_the_limit_each_namespace_has_100_objects_for_agents_with_a_problem() {
+    let objects = ObjectLimits { agents: 0, unmatched: 0 };
+    let harness = TestWriter::start(AgentObjects::default(), WriterLimits { objects, ..WriterLimits::default() });
+    harness.change(agent(0), |_| {});
+    for number in 1..=120 {
+        harness.change(agent(number), |view| view.has_problem = true);
+    }
+    harness.wait_until_written().await;
+    harness.sync_cache();
+    advance_clock(Duration::from_secs(61)).await;
+    assert_eq!(harness.cache.counts("telemetry").from_reserve, 100);
+    assert_eq!((harness.server.list().len(), harness.server.object("telemetry", &agent(0).to_string())), (100, None));
+
+    harness.change(agent(121), |view| {
+        view.has_problem = true;
+        view.namespace = "bank".into();
+    });
+    harness.wait_until_written().await;
+    assert!(harness.server.object("bank", &agent(121).to_string()).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn objects_say_that_they_may_be_late_once_the_budget_cannot_write_all_of_them() {
+    let budget = crate::kubernetes::RateLimits { per_second: 1, burst: 10 };
+    let harness = TestWriter::start(AgentObjects::default(), WriterLimits { budget, ..WriterLimits::default() });
+    harness.change(agent(0), |_| {});
+    harness.wait_until_written().await;
+    assert_eq!(harness.status("telemetry", agent(0)).max_delay, None);
+
+    // Ten of these are within the burst, and the others need 90 s.
+    (1..100).for_each(|number| harness.change(agent(number), |_| {}));
+    harness.wait_until_written().await;
+    assert_eq!(harness.status("telemetry", agent(99)).max_delay.as_deref(), Some("2m"));
+    assert!(harness.status("telemetry", agent(0)).max_delay.is_some());
+}

@@ -64,7 +64,7 @@ fn fleet_issues_certificates_if_a_revision_says_so_or_is_not_loaded() {
 fn operator_generates_key_for_agents_that_send_no_csr_in_30_seconds() {
     for (connected, accepted, due) in [(0, 0, Some(30)), (-29, -99, Some(1)), (-30, -30, None), (-99, -10, Some(20))] {
         let plan = plan_with(&world(Eligibility::Admitted), issuing(), |agent| {
-            agent.connected.as_mut().unwrap().since = at(connected);
+            Arc::make_mut(&mut agent.facts).connected.as_mut().unwrap().since = at(connected);
             agent.accepted_since = Some(at(accepted));
         });
         let generates = matches!(plan.steps[..], [CertificateStep::GenerateKey(..)]);
@@ -78,7 +78,7 @@ fn new_leader_waits_30_seconds_for_a_csr_that_a_crash_may_have_lost() {
     world.leader.replace(LeaderTimes::new(at(-5)));
 
     let plan = plan_with(&world, issuing(), |agent| {
-        agent.connected.as_mut().unwrap().since = at(-99);
+        Arc::make_mut(&mut agent.facts).connected.as_mut().unwrap().since = at(-99);
         agent.accepted_since = Some(at(-99));
     });
     assert_eq!((plan.steps, plan.look_again), (vec![], Some(at(25))));
@@ -93,22 +93,26 @@ fn wait_for_a_csr_begins_when_the_rollout_reaches_the_agent() {
     revisions.update = revisions.current.replace(previous);
     let world = world(Eligibility::Admitted);
 
-    let without_revision = plan_with(&world, rolling.clone(), |agent| agent.revision = None);
+    let without_revision = plan_with(&world, rolling.clone(), |agent| Arc::make_mut(&mut agent.facts).revision = None);
     assert_eq!(without_revision.steps, []);
-    let waiting =
-        plan_with(&world, rolling.clone(), |agent| agent.revision.as_mut().unwrap().hash = previous_hash.into());
+    let waiting = plan_with(&world, rolling.clone(), |agent| {
+        Arc::make_mut(&mut agent.facts).revision.as_mut().unwrap().hash = previous_hash.into();
+    });
     assert_eq!(waiting.steps, []);
-    let reached =
-        plan_with(&world, rolling.clone(), |agent| agent.revision.as_mut().unwrap().undisturbed_since = at(-5));
+    let reached = plan_with(&world, rolling.clone(), |agent| {
+        Arc::make_mut(&mut agent.facts).revision.as_mut().unwrap().undisturbed_since = at(-5);
+    });
     assert_eq!((reached.steps, reached.look_again), (vec![], Some(at(25))));
-    let ahead = plan_with(&world, rolling, |agent| agent.revision.as_mut().unwrap().hash = "0123456789".into());
+    let ahead = plan_with(&world, rolling, |agent| {
+        Arc::make_mut(&mut agent.facts).revision.as_mut().unwrap().hash = "0123456789".into();
+    });
     assert!(matches!(ahead.steps[..], [CertificateStep::GenerateKey(..)]), "{ahead:?}");
 }
 
 #[test]
 fn revision_of_a_previous_fleet_does_not_begin_the_wait_for_a_csr() {
     let plan = plan_with(&world(Eligibility::Admitted), issuing(), |agent| {
-        agent.revision.as_mut().unwrap().fleet_uid = "previous-fleet-uid".into();
+        Arc::make_mut(&mut agent.facts).revision.as_mut().unwrap().fleet_uid = "previous-fleet-uid".into();
     });
     assert_eq!(plan.steps, []);
 }
@@ -119,12 +123,17 @@ fn operator_generates_no_key_for_agents_that_cannot_use_it() {
     for (case, plan) in [
         (
             "accepts no settings",
-            plan_with(&admitted, issuing(), |agent| agent.capabilities = opamp::capabilities::CapabilitySet::default()),
+            plan_with(&admitted, issuing(), |agent| {
+                Arc::make_mut(&mut agent.facts).capabilities = opamp::capabilities::CapabilitySet::default();
+            }),
         ),
-        ("not connected", plan_with(&admitted, issuing(), |agent| agent.connected = None)),
+        ("not connected", plan_with(&admitted, issuing(), |agent| Arc::make_mut(&mut agent.facts).connected = None)),
         ("no status", plan_with(&admitted, issuing(), |agent| agent.acceptance = None)),
         ("approval not in the status", plan_with(&pending, issuing(), |agent| agent.access = Some(Access::Approved))),
-        ("unknown fleet", plan_with(&admitted, issuing(), |agent| agent.fleet = Some("other".into()))),
+        (
+            "unknown fleet",
+            plan_with(&admitted, issuing(), |agent| Arc::make_mut(&mut agent.facts).fleet = Some("other".into())),
+        ),
         ("fleet issues none", plan_with(&admitted, fleet(RevisionCertificate::None), |_| ())),
         ("fleet not loaded", plan_with(&admitted, not_loaded(), |_| ())),
     ] {

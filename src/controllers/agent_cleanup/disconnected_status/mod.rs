@@ -14,7 +14,7 @@ use opamp_operator_api::{
 };
 use opamp_operator_core::{
     agent_summary::AccessDenial,
-    fleets::{AssignmentInput, EnrollingClient, FleetSnapshot},
+    fleets::{AssignmentInput, EnrollingClient, FleetSnapshot, Received},
 };
 
 use crate::{
@@ -86,6 +86,7 @@ fn match_again(
         client: EnrollingClient::recorded(&identity),
         attributes: attributes.as_ref(),
         namespace: Some(namespace),
+        received: Received::Unknown,
     };
     let is_matched = is_true(&status.conditions, ConditionType::Matched);
     // The Secret with the effective configuration is deleted together with the previous fleet.

@@ -16,6 +16,8 @@ elseif conditions.Reconciling.status == "True" then
   return { status = "Progressing", message = conditions.Reconciling.message }
 elseif ready.status == "True" then
   return { status = "Healthy", message = ready.message }
+elseif ready.status == "Unknown" then
+  return { status = "Progressing", message = ready.message }
 elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
   return { status = "Suspended", message = ready.message }
 elseif ready.status == "False" then

@@ -9,6 +9,8 @@ tests:
   healthStatus: {status: Progressing, message: "step 2 of 4"}
 - inputPath: testdata/waiting_for_agents.yaml
   healthStatus: {status: Progressing, message: "no agent is connected"}
+- inputPath: testdata/agents_unknown.yaml
+  healthStatus: {status: Progressing, message: "there is no news of 3 agents"}
 - inputPath: testdata/paused.yaml
   healthStatus: {status: Suspended, message: "the rollout is paused"}
 - inputPath: testdata/frozen.yaml

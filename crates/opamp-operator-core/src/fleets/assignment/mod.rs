@@ -10,8 +10,9 @@ use super::{
     offers::remote_config::{AgentFiles, LoadedRevision, OfferError},
 };
 use crate::{
-    fleets::offers::connection_settings::MemberConnectionSettings, revisions::revision::RevisionHash,
-    rollout::order::Threshold,
+    agent_facts::AgentFacts,
+    fleets::{fleet::RolloutAttempt, offers::connection_settings::MemberConnectionSettings},
+    revisions::revision::RevisionHash,
 };
 
 /// An immutable snapshot of all fleets. A newer snapshot replaces it as a whole.
@@ -21,6 +22,30 @@ pub struct FleetSnapshot {
     fleets: Vec<Arc<FleetEntry>>,
     policy: Policy,
     generation: u64,
+    contact: Contact,
+}
+
+/// Whether a replica can tell the leader of a failure, and would learn of a rollback.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum Contact {
+    /// It reaches the leader and the API server.
+    #[default]
+    Connected,
+    /// It has lost one of them, so it offers an update to no further agent.
+    CutOff,
+}
+
+/// What an agent has already got, as far as its replica knows.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Received<'a> {
+    /// It has no configuration.
+    Nothing,
+    /// It was assigned the revision with this short hash, but may not have fetched it.
+    Assigned(&'a str),
+    /// It has answered the offers of the revision with this short hash.
+    Answered(&'a str),
+    /// It may have any revision.
+    Unknown,
 }
 
 /// The properties of an agent that determine its fleet and offer.
@@ -34,6 +59,8 @@ pub struct AssignmentInput<'a> {
     pub attributes: Option<&'a Attributes>,
     /// The namespace of the agent's Agent object, if it exists.
     pub namespace: Option<&'a str>,
+    /// What the agent has. It matters only at a replica that is cut off.
+    pub received: Received<'a>,
 }
 
 /// Provides the files of a revision for an agent with these attributes, or `None` if they are not rendered yet.
@@ -66,7 +93,8 @@ pub enum UnmatchedReason {
 pub enum AssignmentOutcome {
     /// The fleet has no revision for the agent yet.
     NoRevision,
-    /// This replica has not read the fleet's revision yet, or has not rendered it. The offer is unknown until then.
+    /// This replica has not read the fleet's revision yet, has not rendered it, or is cut off. The offer is unknown
+    /// until then.
     NotLoaded,
     /// The offer of the agent's revision. It is empty if the revision has no files for the agent.
     Offered {
@@ -113,7 +141,32 @@ impl FleetSnapshot {
     pub fn new(mut fleets: Vec<Arc<FleetEntry>>, policy: Policy, generation: u64) -> Self {
         fleets.retain(|fleet| policy.serves(&fleet.namespace));
         fleets.sort_by(|a, b| precedence(a).cmp(&precedence(b)));
-        Self { fleets, policy, generation }
+        Self { fleets, policy, generation, contact: Contact::Connected }
+    }
+
+    /// Returns the snapshot for a replica with this contact.
+    #[must_use]
+    pub fn with_contact(self, contact: Contact) -> Self {
+        Self { contact, ..self }
+    }
+
+    /// Returns the contact of the replica.
+    #[must_use]
+    pub fn contact(&self) -> Contact {
+        self.contact
+    }
+
+    /// Returns the attempt in which an agent has got an update that is still being rolled out.
+    #[must_use]
+    pub fn attempt_with(&self, agent: &AgentFacts) -> Option<&RolloutAttempt> {
+        self.fleet(&agent.namespace, agent.fleet.as_deref()?)?.attempt_with(agent)
+    }
+
+    /// Returns whether the verdict of a rollout depends on an agent, even after it has left. Whoever forgets such an agent
+    /// lets a change pass that makes agents exit. Agents that come and go during the rollout do not count.
+    #[must_use]
+    pub fn rollout_needs(&self, agent: &AgentFacts) -> bool {
+        self.attempt_with(agent).is_some_and(|attempt| agent.joined <= Some(attempt.started_at))
     }
 
     /// Returns the generation of the snapshot.
@@ -194,7 +247,7 @@ impl FleetSnapshot {
     pub fn revision_for(&self, input: &AssignmentInput<'_>) -> Option<&Arc<LoadedRevision>> {
         let (fleet, attributes) = self.select(input).ok()?;
         let Offering::Revisions(revisions) = &fleet.offering else { return None };
-        revision_of(revisions, fleet, input, attributes)
+        self.revision_of(revisions, fleet, input, attributes).ok()
     }
 
     fn outcome(
@@ -209,8 +262,10 @@ impl FleetSnapshot {
             Offering::NotLoaded => return AssignmentOutcome::NotLoaded,
             Offering::Revisions(revisions) => revisions,
         };
-        let Some(loaded) = revision_of(revisions, fleet, input, attributes) else {
-            return AssignmentOutcome::NoRevision;
+        let loaded = match self.revision_of(revisions, fleet, input, attributes) {
+            Ok(loaded) => loaded,
+            Err(NoOffer::NoRevision) => return AssignmentOutcome::NoRevision,
+            Err(NoOffer::Undecided) => return AssignmentOutcome::NotLoaded,
         };
         let Some(files) = files(loaded, attributes) else { return AssignmentOutcome::NotLoaded };
         let (revision, rollout_epoch) = (loaded.hash(), revisions.rollout_epoch);
@@ -245,19 +300,38 @@ impl FleetSnapshot {
             }
         }
     }
+
+    fn revision_of<'r>(
+        &self,
+        revisions: &'r Revisions,
+        fleet: &FleetEntry,
+        input: &AssignmentInput<'_>,
+        attributes: &Attributes,
+    ) -> Result<&'r Arc<LoadedRevision>, NoOffer> {
+        let chosen = revisions.for_agent(&input.uid, |key| attributes.get(key), &fleet.uid, |it| it.hash().short());
+        let chosen = chosen.ok_or(NoOffer::NoRevision)?;
+        let is_current = revisions.current.as_ref().is_some_and(|current| current.hash() == chosen.hash());
+        if is_current || self.contact == Contact::Connected {
+            return Ok(chosen);
+        }
+        let update = chosen.hash().short();
+        match input.received {
+            Received::Answered(hash) if hash == update => Ok(chosen),
+            // The agent may run the update. It must neither get it now nor lose it.
+            Received::Assigned(hash) if hash == update => Err(NoOffer::Undecided),
+            Received::Unknown => Err(NoOffer::Undecided),
+            Received::Nothing | Received::Assigned(_) | Received::Answered(_) => {
+                revisions.current.as_ref().ok_or(NoOffer::NoRevision)
+            }
+        }
+    }
 }
 
-fn revision_of<'r>(
-    revisions: &'r Revisions,
-    fleet: &FleetEntry,
-    input: &AssignmentInput<'_>,
-    attributes: &Attributes,
-) -> Option<&'r Arc<LoadedRevision>> {
-    // Without an object, the leader cannot see whether the update fails on the agent.
-    if input.namespace.is_none() && revisions.threshold != Threshold::All {
-        return revisions.current.as_ref();
-    }
-    revisions.for_agent(&input.uid, |key| attributes.get(key), &fleet.uid, |revision| revision.hash().short())
+/// Why a member gets no revision.
+enum NoOffer {
+    NoRevision,
+    /// It keeps what it has until the replica has contact again.
+    Undecided,
 }
 
 fn precedence(fleet: &FleetEntry) -> (Reverse<i32>, jiff::Timestamp, &str, &str) {

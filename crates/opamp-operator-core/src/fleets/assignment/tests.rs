@@ -19,6 +19,7 @@ use crate::{
         credentials::{Credential, CredentialKind, Credentials},
         revision::{ContentOrigin, Revision, SecretContent},
     },
+    rollout::order::Threshold,
 };
 
 fn selecting(mut fleet: FleetEntry, os: &str) -> FleetEntry {
@@ -44,6 +45,7 @@ fn input<'a>(attributes: Option<&'a Attributes>, home: Option<&'a str>) -> Assig
         client: EnrollingClient::recorded(&Identity::Anonymous),
         attributes,
         namespace: home,
+        received: Received::Nothing,
     }
 }
 
@@ -154,7 +156,7 @@ fn threshold_selects_current_or_update_revision() {
     let update = loaded("update", TemplateMode::Disabled, ContentOrigin::Inline);
     for (case, offering, expected) in [
         ("not begun", offering(Some(&current), Some(&update), Threshold::Below(0)), Some(&current)),
-        ("no object", offering(Some(&current), Some(&update), Threshold::Below(u64::MAX)), Some(&current)),
+        ("no object", offering(Some(&current), Some(&update), Threshold::Below(u64::MAX)), Some(&update)),
         ("for all", offering(Some(&current), Some(&update), Threshold::All), Some(&update)),
         ("no update", offering(Some(&current), None, Threshold::All), Some(&current)),
         ("first one, not begun", offering(None, Some(&update), Threshold::Below(0)), None),

@@ -23,8 +23,8 @@ use super::{
     warnings::warnings,
 };
 use crate::{
-    agent_summary::AgentSummary,
-    fleets::Policy,
+    agent_facts::{AgentFacts, News},
+    fleets::{Policy, counters::UnchangedOffers},
     revisions::{
         compile::{CompilationResult, FleetFault},
         revision_secret::revision_secret_name,
@@ -49,14 +49,18 @@ pub struct ObservedFleetState<'a> {
     pub credentials: &'a CredentialsPlan,
     /// The `resourceVersion` of each existing Secret with a revision of the fleet, by name.
     pub stored: &'a BTreeMap<String, String>,
-    /// The members that have an Agent object, ordered by UID.
-    pub members: &'a [Arc<AgentSummary>],
+    /// The members, ordered by UID.
+    pub members: &'a [Arc<AgentFacts>],
     /// The members whose offer differs between the revisions in the status. `None` until both are loaded.
     pub affected: Option<&'a [AffectedAgent]>,
+    /// The members to which the last change offers nothing new, while replicas may not have assigned it yet.
+    pub unchanged: Option<&'a UnchangedOffers>,
+    /// How recent and how complete the facts of the members are.
+    pub news: &'a News,
     /// When this replica became the leader.
     pub leading_since: Timestamp,
-    /// The maximum number of Agent objects, if it is reached.
-    pub reached_object_limit: Option<usize>,
+    /// The number of members that the limit of Agent objects leaves without one.
+    pub without_object: usize,
     /// Problems with the client CAs and with the issuer of certificates, as reasons for conditions.
     pub enrollment: &'a [(FleetReason, String)],
     /// What the operator permits for all fleets.
@@ -85,8 +89,8 @@ impl AgentFleetPlan {
     }
 }
 
-/// Plans the writes that bring a fleet in line with its observed state. Also returns when the rollout can go on
-/// even if nothing changes.
+/// Plans the writes that bring a fleet in line with its observed state. Also returns how far the news must
+/// reach until the rollout can go on, even if nothing changes.
 #[must_use]
 pub fn plan(
     fleet: &AgentFleet,
@@ -103,6 +107,8 @@ pub fn plan(
         commit: observed.commit,
         members: observed.members,
         affected: observed.affected,
+        unchanged: observed.unchanged,
+        news: observed.news,
         is_current_lost: is_current_lost(fleet, &previous, observed),
         leading_since: observed.leading_since,
     };
@@ -120,6 +126,9 @@ pub fn plan(
         status.warnings = warnings(fleet, compiled);
     }
 
+    if let Some(agents) = &mut status.agents {
+        agents.without_object = i64::try_from(observed.without_object).ok().filter(|count| *count > 0);
+    }
     status.observed_generation = fleet.metadata.generation.unwrap_or_default();
     let invalid = wanted.err().unwrap_or_default();
     let reasons = reasons(fleet, observed, &status, invalid, reason);
@@ -232,7 +241,12 @@ fn reasons(
 ) -> Vec<FleetFault> {
     let has_valid_revision = invalid.is_empty();
     let has_rollout_failed = rollout.readiness() == ResourceReadiness::Stalled;
-    let rollout_message = with_warnings(readiness::message(rollout, fleet, status), &status.warnings);
+    let mut rollout_message = readiness::message(rollout, fleet, status);
+    if rollout == FleetReason::AgentsUnknown && !observed.news.silent_replicas.is_empty() {
+        rollout_message =
+            format!("no news from replica {}: {rollout_message}", observed.news.silent_replicas.join(", "));
+    }
+    let rollout_message = with_warnings(rollout_message, &status.warnings);
 
     let mut reasons = invalid;
     if let Some((_, message)) = reasons.first_mut()
@@ -283,11 +297,7 @@ fn other_faults(fleet: &AgentFleet, observed: &ObservedFleetState<'_>) -> Vec<Fl
         reasons.push((FleetReason::IssuerNotAllowed, message));
     }
     reasons.extend_from_slice(observed.enrollment);
-    if let Some(limit) = observed.reached_object_limit {
-        let message =
-            format!("the number of Agent objects has reached --max-agents ({limit}); further agents get no object");
-        reasons.push((FleetReason::ObjectLimitReached, message));
-    }
+
     reasons
 }
 

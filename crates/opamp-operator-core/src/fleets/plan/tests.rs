@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    fixtures::{member, summaries, with},
+    agent_facts::News,
+    fixtures::{facts, member, with},
     revisions::{
         compile::{NamedInputs, compile},
         references::ResolvedReferences,
@@ -40,8 +41,8 @@ struct World {
     fleet: AgentFleet,
     stored: BTreeMap<String, String>,
     credentials: CredentialsPlan,
-    members: Vec<Arc<AgentSummary>>,
-    reached_object_limit: Option<usize>,
+    members: Vec<Arc<AgentFacts>>,
+    without_object: usize,
     enrollment: Vec<(FleetReason, String)>,
     policy: Policy,
 }
@@ -68,14 +69,14 @@ impl World {
             stored: BTreeMap::new(),
             credentials: CredentialsPlan::default(),
             members: Vec::new(),
-            reached_object_limit: None,
+            without_object: 0,
             enrollment: Vec::new(),
             policy,
         }
     }
 
     fn plan(&self, result: &CompilationResult, now: Timestamp) -> AgentFleetPlan {
-        let affected = |agent: &Arc<AgentSummary>| AffectedAgent {
+        let affected = |agent: &Arc<AgentFacts>| AffectedAgent {
             agent: Arc::clone(agent),
             bucket: Bucket::of(&agent.uid, "", ""),
             gets_settings: false,
@@ -90,7 +91,9 @@ impl World {
             members: &self.members,
             affected: Some(&affected),
             leading_since: NOON,
-            reached_object_limit: self.reached_object_limit,
+            unchanged: None,
+            news: &News::complete(now),
+            without_object: self.without_object,
             enrollment: &self.enrollment,
             policy: &self.policy,
         };
@@ -141,7 +144,7 @@ impl World {
             let reason = if number < failed { "ConfigFailed" } else { "Pending" };
             if number < failed + awaited { with(member, 2, "False", reason) } else { member }
         });
-        self.members = summaries(members);
+        self.members = facts(members);
     }
 
     fn status(&self) -> AgentFleetStatus {
@@ -344,7 +347,7 @@ fn other_fleet_faults_set_ready_false_but_do_not_block_revisions() {
             (|world| world.policy = Policy::default()) as fn(&mut World),
             &["Ready=False AnonymousNotAllowed", "Stalled=True AnonymousNotAllowed"][..],
         ),
-        ("too many objects", |world| world.reached_object_limit = Some(12_000), &["Ready=False ObjectLimitReached"]),
+        ("too many objects", |world| world.without_object = 7, &["Ready=True Completed"]),
         (
             "a value is missing",
             |world| world.credentials.not_ready = Some("edge".into()),
@@ -458,7 +461,7 @@ proptest! {
             let result = if body == 0 { faulty() } else { offering(&body.to_string()) };
             world.set_members(matched, 0, 0);
             world.fleet.spec.revision_history_limit = limit;
-            world.reached_object_limit = is_full.then_some(12_000);
+            world.without_object = usize::from(is_full);
             let epoch = world.status().rollout.map_or(0, |rollout| rollout.epoch);
             let now = NOON + SignedDuration::from_mins(i64::try_from(step).unwrap_or_default());
             world.reconcile(&result, now);

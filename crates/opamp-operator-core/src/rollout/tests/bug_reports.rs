@@ -33,7 +33,7 @@ fn argo_3120_retry_after_abort_completes() {
     let mut fleet = SimulatedFleet::twenty();
     fleet.edit("second").run(60);
     assert_eq!((fleet.command(Abort).run(60), fleet.having("first").len()), (RolloutAborted, 20));
-    assert_eq!((fleet.command(Retry).run(10), &*fleet.rollout().step), (RollingOut, "1/4"));
+    assert_eq!((fleet.command(Retry).run(10), &*fleet.rollout().step), (RollingOut, "1/5"));
     assert_eq!(fleet.run(300), Completed);
 }
 
@@ -73,7 +73,7 @@ fn argo_261_continue_accepts_the_failures_that_halted_the_rollout() {
     fleet.edit("second").run(10);
     fleet.agent(fleet.having("second")[0]).progress = refused(fleet.now);
     assert_eq!((fleet.run(60), fleet.having("second").len()), (RolloutHalted, 1));
-    assert_eq!((fleet.command(Continue(1)).run(100), &*fleet.rollout().step), (RollingOut, "3/4"));
+    assert_eq!((fleet.command(Continue(1)).run(100), &*fleet.rollout().step), (RollingOut, "4/5"));
     fleet.having("second").into_iter().take(2).for_each(|agent| fleet.agent(agent).progress = refused(fleet.now));
     assert_eq!(fleet.run(5), RolloutHalted, "further failures count");
 }
@@ -87,9 +87,9 @@ fn ocm_1201_soak_starts_with_the_offer() {
     }
     fleet.serve(u128::MAX);
     assert_eq!(fleet.plan().status.rollout.unwrap().agents.pending, 1);
-    assert_eq!((fleet.run(25), &*fleet.rollout().step), (RollingOut, "1/4"));
+    assert_eq!((fleet.run(25), &*fleet.rollout().step), (RollingOut, "1/5"));
     assert_eq!(fleet.plan().deadline, Some(fleet.clone().wait(5).now));
-    assert_eq!((fleet.run(5), &*fleet.rollout().step), (RollingOut, "2/4"));
+    assert_eq!((fleet.run(5), &*fleet.rollout().step), (RollingOut, "3/5"));
 }
 
 #[test]

@@ -3,5 +3,6 @@
 mod bug_reports;
 mod freeze;
 mod model;
+mod news;
 mod rules;
 mod simulation;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::simulation::{SimulatedFleet, refused};
 use crate::{
-    agent_summary::AgentSummary,
+    agent_facts::AgentFacts,
     rollout::{
         order::{Bucket, Threshold},
         progress::OfferProgress,
@@ -189,7 +189,7 @@ impl FleetWrite<'_> {
     /// Returns whether the first step has begun again, because none of its agents is connected and healthy.
     fn is_substitution(&self) -> bool {
         let (before, after) = (self.before.rollout(), self.after.rollout());
-        let is_witness = |(agent, offer): (&Arc<AgentSummary>, Option<String>)| {
+        let is_witness = |(agent, offer): (&Arc<AgentFacts>, Option<String>)| {
             offer == self.before.status().update_revision
                 && agent.is_connected()
                 && agent.healthy.as_ref().unwrap().status == True
@@ -294,14 +294,14 @@ impl FleetWrite<'_> {
             let has_soaked = |soak: Duration| {
                 working_since(fleet, agent).is_some_and(|since| {
                     if agent.is_connected() {
-                        // A new step and a new leader begin the soak again.
-                        since.max(start).max(fleet.leading_since) + soak <= fleet.now
+                        // A new step begins the soak again. A new leader does not.
+                        since.max(start) + soak <= fleet.now
                     } else {
                         soak.is_zero() || since + soak <= agent.connected.as_ref().unwrap().since
                     }
                 })
             };
-            let is_excused = agent.created > Some(start) || !agent.is_connected() && has_soaked(first_soak);
+            let is_excused = agent.joined > Some(start) || !agent.is_connected() && has_soaked(first_soak);
             let refuses = has_update(fleet, agent) && agent.progress != OfferProgress::Applied;
             succeeded += usize::from(has_soaked(soak));
             blocking += usize::from(refuses || !has_soaked(soak) && !is_excused);
@@ -326,7 +326,7 @@ impl FleetWrite<'_> {
 
     fn check_ready(&self) {
         let fleet = self.after;
-        let is_present = |it: &AgentSummary| {
+        let is_present = |it: &AgentFacts| {
             it.is_connected() || fleet.now < it.connected.as_ref().unwrap().since + Duration::from_secs(60)
         };
         let present = fleet.members.iter().filter(|it| is_present(it)).count();
@@ -353,25 +353,25 @@ fn without_counters(fleet: &SimulatedFleet) -> AgentFleetStatus {
 }
 
 /// Returns the members that are offered the update.
-fn admitted(fleet: &SimulatedFleet) -> impl Iterator<Item = &AgentSummary> {
+fn admitted(fleet: &SimulatedFleet) -> impl Iterator<Item = &AgentFacts> {
     let offers = fleet.members.iter().zip(fleet.offers());
     offers.filter(|(_, offer)| *offer == fleet.status().update_revision).map(|(agent, _)| &**agent)
 }
 
-fn with_update(fleet: &SimulatedFleet) -> impl Iterator<Item = &AgentSummary> {
+fn with_update(fleet: &SimulatedFleet) -> impl Iterator<Item = &AgentFacts> {
     let update = fleet.status().update_revision.as_deref();
     fleet.members.iter().map(AsRef::as_ref).filter(move |it| it.revision.as_ref().map(|it| &*it.hash) == update)
 }
 
 /// Returns whether the agent has got the update in this attempt.
-fn has_update(fleet: &SimulatedFleet, agent: &AgentSummary) -> bool {
+fn has_update(fleet: &SimulatedFleet, agent: &AgentFacts) -> bool {
     let revision = agent.revision.as_ref().unwrap();
     Some(&*revision.hash) == fleet.status().update_revision.as_deref()
         && revision.rollout_epoch >= fleet.rollout().attempt
 }
 
 /// Returns since when the agent runs the update without a fault.
-fn working_since(fleet: &SimulatedFleet, agent: &AgentSummary) -> Option<Timestamp> {
+fn working_since(fleet: &SimulatedFleet, agent: &AgentFacts) -> Option<Timestamp> {
     let revision =
         agent.revision.as_ref().filter(|_| has_update(fleet, agent) && agent.progress == OfferProgress::Applied)?;
     let Some(health) = agent.healthy.as_ref().filter(|_| !revision.was_unhealthy) else {

@@ -1,7 +1,6 @@
 //! Verdicts, steps, commands and messages.
 
 use opamp_operator_api::{
-    agent::AgentTransport,
     agent_fleet::RevisionOutcome,
     condition::ConditionStatus::{False, True},
     reasons::FleetReason::{
@@ -12,13 +11,13 @@ use opamp_operator_api::{
 use serde_json::json;
 
 use super::simulation::{SimulatedFleet, refused};
-use crate::{agent_summary::ConnectionSummary, rollout::progress::OfferProgress};
+use crate::rollout::progress::OfferProgress;
 
 #[test]
 fn rollout_messages_show_the_progress_and_the_next_command() {
     let mut fleet = SimulatedFleet::twenty();
     fleet.edit("bad").run(10);
-    assert_eq!(fleet.message(), "revision bad, step 1 of 4: 1 of 20 agents have it, 0 succeeded, 1 pending, 0 failed");
+    assert_eq!(fleet.message(), "revision bad, step 1 of 5: 1 of 20 agents have it, 0 succeeded, 1 pending, 0 failed");
     let (canary, attempt) = (fleet.agents[fleet.having("bad")[0]].uid, fleet.rollout().attempt);
     fleet.run(5);
     let expected = format!(
@@ -33,8 +32,7 @@ fn rollout_messages_show_the_progress_and_the_next_command() {
 fn state_of_the_first_agent_decides_when_and_how_its_step_ends() {
     type Fault = fn(&mut SimulatedFleet, usize);
     let late = Some("ProgressDeadlineExceeded");
-    let cases: [(&str, Fault, i64, Option<&str>); 9] = [
-        ("polls", poll, 30 + 300, None),
+    let cases: [(&str, Fault, i64, Option<&str>); 8] = [
         ("tries settings", |fleet, it| fleet.agent(it).progress = OfferProgress::Connecting, 2 * (30 + 600), late),
         ("one restart", |fleet, it| fleet.agent(it).revision.as_mut().unwrap().restarts = 1, 30, None),
         ("two restarts", |fleet, it| fleet.agent(it).revision.as_mut().unwrap().restarts = 2, 5, Some("CrashLoop")),
@@ -54,8 +52,8 @@ fn state_of_the_first_agent_decides_when_and_how_its_step_ends() {
         fleet.edit("second").run(10);
         let canary = fleet.having("second")[0];
         fault(&mut fleet, canary);
-        assert_eq!((fleet.run(seconds - 5), &*fleet.rollout().step), (RollingOut, "1/4"), "{case}");
-        let expected = if failure.is_some() { (RolledBack, "1/4") } else { (RollingOut, "2/4") };
+        assert_eq!((fleet.run(seconds - 5), &*fleet.rollout().step), (RollingOut, "1/5"), "{case}");
+        let expected = if failure.is_some() { (RolledBack, "1/5") } else { (RollingOut, "3/5") };
         assert_eq!((fleet.run(5), &*fleet.rollout().step), expected, "{case}");
         assert_eq!(fleet.status().failures.first().map(|it| &*it.reason), failure, "{case}");
     }
@@ -171,12 +169,6 @@ fn disconnected_members_do_not_raise_the_tolerated_refusals() {
     assert_eq!(fleet.run(60), AgentsFailed);
 }
 
-fn poll(fleet: &mut SimulatedFleet, agent: usize) {
-    let (replica, incarnation, transport) = ("replica-0".into(), "first".into(), AgentTransport::Http);
-    fleet.agent(agent).connection =
-        Some(ConnectionSummary { replica, incarnation, claim_epoch: 1, since: fleet.now, transport, pod: None });
-}
-
 #[test]
 fn agent_that_was_already_unhealthy_does_not_prove_the_first_step() {
     let (mut fleet, mut rehearsal) = (SimulatedFleet::with(100, &json!({})), SimulatedFleet::with(100, &json!({})));
@@ -206,7 +198,8 @@ fn update_is_rolled_back_if_the_only_agent_reconnects_all_the_time() {
     for _ in 0..200 {
         fleet.set_connected([0], False);
         fleet.set_connected([0], True);
-        poll(&mut fleet, 0);
+        fleet.agent(0).session = None;
+        fleet.poll(0);
         fleet.run(10);
     }
     assert_eq!(fleet.reason, RolledBack);
@@ -225,7 +218,7 @@ fn agent_that_the_update_has_disconnected_still_counts_in_the_next_step() {
     let mut fleet = SimulatedFleet::twenty();
     fleet.edit("second").run(10);
     fleet.set_connected(fleet.having("second"), False);
-    assert_eq!((fleet.command(Continue(1)).run(700), &*fleet.rollout().step), (RolledBack, "2/4"));
+    assert_eq!((fleet.command(Continue(1)).run(700), &*fleet.rollout().step), (RolledBack, "2/5"));
 }
 
 #[test]
@@ -257,7 +250,7 @@ fn withheld_settings_stop_only_an_update_that_changes_them() {
     for (update, expected) in [("files", Completed), ("settings", RolledBack)] {
         let mut fleet = SimulatedFleet::twenty();
         fleet.edit(update).run(10);
-        fleet.agent(fleet.having(update)[0]).connection_settings.get_or_insert_default().is_withheld = true;
+        fleet.agent(fleet.having(update)[0]).settings.get_or_insert_default().is_withheld = true;
         assert_eq!(fleet.run(1_400), expected, "{update}");
     }
 }

@@ -18,8 +18,8 @@ use opamp_operator_api::{
 use serde_json::{Value, json};
 
 use crate::{
-    agent_summary::{AgentSummary, ConditionSummary, RevisionSummary},
-    fixtures::{member, summaries},
+    agent_facts::{AgentFacts, ConditionFacts, Coverage, News, RevisionFacts, SessionFacts},
+    fixtures::{facts, member},
     fleets::fleet::RevisionReferences,
     rollout::{
         affected_agents::AffectedAgent,
@@ -33,13 +33,13 @@ use crate::{
 const UID: &str = "edge-uid";
 
 /// Every fifth agent has the attribute `ring: 0`.
-static AGENTS: LazyLock<Vec<Arc<AgentSummary>>> = LazyLock::new(|| {
+static AGENTS: LazyLock<Vec<Arc<AgentFacts>>> = LazyLock::new(|| {
     let agents = (0..100).map(|number| {
         let mut agent = member(number);
         agent["status"]["attributes"] = json!({"nonIdentifying": {"ring": (number % 5).to_string()}});
         agent
     });
-    summaries(agents)
+    facts(agents)
 });
 
 #[derive(Clone)]
@@ -49,13 +49,16 @@ pub struct SimulatedFleet {
     pub commit: Option<&'static str>,
     pub reason: FleetReason,
     /// The real state of the agents.
-    pub agents: Vec<Arc<AgentSummary>>,
+    pub agents: Vec<Arc<AgentFacts>>,
     /// What the leader sees of them.
-    pub members: Vec<Arc<AgentSummary>>,
+    pub members: Vec<Arc<AgentFacts>>,
     /// The agents that have ever received a revision.
     pub received: BTreeMap<String, BTreeSet<usize>>,
     /// The number of agents for which the templates of an update fail.
     pub failing_templates: usize,
+    /// How far the news lags behind.
+    pub news_age: SignedDuration,
+    pub coverage: Coverage,
     pub leading_since: Timestamp,
     pub now: Timestamp,
 }
@@ -77,6 +80,8 @@ impl SimulatedFleet {
             members,
             received,
             failing_templates: 0,
+            news_age: SignedDuration::ZERO,
+            coverage: Coverage::Complete,
             leading_since: now,
             now,
         }
@@ -118,13 +123,20 @@ impl SimulatedFleet {
         self
     }
 
-    pub fn agent(&mut self, number: usize) -> &mut AgentSummary {
+    pub fn agent(&mut self, number: usize) -> &mut AgentFacts {
         Arc::make_mut(&mut self.agents[number])
     }
 
     pub fn join(&mut self) {
-        self.agents.push(Arc::new(AgentSummary { created: Some(self.now), ..(*AGENTS[self.agents.len()]).clone() }));
+        self.agents.push(Arc::new(AgentFacts { joined: Some(self.now), ..(*AGENTS[self.agents.len()]).clone() }));
         self.members.extend(self.agents.last().cloned());
+    }
+
+    /// Lets an agent poll now. Its polls are 30 s apart at most.
+    pub fn poll(&mut self, number: usize) {
+        let (now, poll_interval) = (self.now, Some(std::time::Duration::from_secs(30)));
+        let first = SessionFacts { since: now, continued_from: None, heard_at: now, poll_interval };
+        self.agent(number).session.get_or_insert(first).heard_at = now;
     }
 
     pub fn set_connected(&mut self, numbers: impl IntoIterator<Item = usize>, status: ConditionStatus) {
@@ -144,12 +156,12 @@ impl SimulatedFleet {
     pub fn offers(&self) -> Vec<Option<String>> {
         let revisions = RevisionReferences::of(self.fleet.status.as_ref());
         let offer =
-            |it: &Arc<AgentSummary>| revisions.for_agent(&it.uid, |key| it.attributes.get(key), UID, String::clone);
+            |it: &Arc<AgentFacts>| revisions.for_agent(&it.uid, |key| it.attributes.get(key), UID, String::clone);
         self.agents.iter().map(|agent| offer(agent).cloned()).collect()
     }
 
-    /// Lets the replicas serve the connected agents whose bits are set. This is a model of `OfferedRevision::to_status`;
-    /// the tests of the status in the operator check the real one.
+    /// Lets the replicas serve the connected agents whose bits are set. This is a model of `OfferedRevision::follow`;
+    /// the tests of the bridge in the operator check the real one.
     pub fn serve(&mut self, bits: u128) {
         let (RolloutStatus { epoch, attempt, .. }, now) = (self.rollout().clone(), self.now);
         for (number, offer) in self.offers().into_iter().enumerate() {
@@ -167,16 +179,9 @@ impl SimulatedFleet {
             }
             self.received.entry(hash.clone()).or_default().insert(number);
             let fails = hash.starts_with("bad") || hash.starts_with("half") && number % 2 == 0;
-            let (agent, hash, fleet_uid) = (self.agent(number), hash.into(), UID.into());
+            let agent = self.agent(number);
             agent.progress = if fails { refused(now) } else { OfferProgress::Applied };
-            agent.revision = Some(RevisionSummary {
-                hash,
-                fleet_uid,
-                rollout_epoch: epoch,
-                undisturbed_since: now,
-                was_unhealthy,
-                restarts: 0,
-            });
+            agent.revision = Some(RevisionFacts { was_unhealthy, ..RevisionFacts::assigned(&hash, UID, epoch, now) });
         }
     }
 
@@ -200,6 +205,8 @@ impl SimulatedFleet {
             commit: self.commit,
             members: &self.members,
             affected: Some(&affected.collect::<Vec<_>>()),
+            unchanged: None,
+            news: &News { until: self.now - self.news_age, coverage: self.coverage, silent_replicas: Vec::new() },
             is_current_lost: false,
             leading_since: self.leading_since,
         };
@@ -231,11 +238,11 @@ impl SimulatedFleet {
 
 pub fn refused(at: Timestamp) -> OfferProgress {
     let message = "unknown exporter".into();
-    OfferProgress::Refused(Box::new(RefusedOffer { reason: "ConfigFailed", message, at: Some(at) }))
+    OfferProgress::Refused(Box::new(RefusedOffer { reason: "ConfigFailed".into(), message, at: Some(at) }))
 }
 
-fn set(since: Timestamp, condition: &mut Option<ConditionSummary>, status: ConditionStatus) {
+fn set(since: Timestamp, condition: &mut Option<ConditionFacts>, status: ConditionStatus) {
     if condition.as_ref().unwrap().status != status {
-        *condition = Some(ConditionSummary { status, reason: None, since });
+        *condition = Some(ConditionFacts { status, reason: None, since });
     }
 }

@@ -1,0 +1,141 @@
+//! Reads the facts of an agent from the status of its object.
+
+use std::net::SocketAddr;
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use opamp::{
+    InstanceUid,
+    capabilities::CapabilitySet,
+    offers::{OfferHash, PerKind},
+    reports::Attributes,
+};
+use opamp_operator_api::{
+    agent::{AgentConnectionSettings, AgentStatus, AgentTransport, ConnectionStatus},
+    condition::{ConditionStatus, ConditionType, find},
+    identity::Identity,
+    reasons::AgentReason,
+    rollout::AssignedRevision,
+};
+
+use super::{AgentFacts, ConditionFacts, FailedConfig, RevisionFacts, SessionFacts, SettingsFacts};
+use crate::rollout::{
+    offer_kinds::{prerequisites, result_rules},
+    progress::OfferProgress,
+};
+
+impl AgentFacts {
+    /// Returns the facts that a status shows. `joined` is the creation time of the object.
+    pub(crate) fn from_status(
+        uid: InstanceUid,
+        namespace: &str,
+        joined: Option<Timestamp>,
+        status: &AgentStatus,
+    ) -> Self {
+        let condition = |kind| find(&status.conditions, kind).map(ConditionFacts::from);
+        let connection = status.connection.as_ref();
+        let attributes = status.attributes.clone().unwrap_or_default();
+        let failed = status.remote_config.as_ref().and_then(|config| config.failed.as_ref());
+        let acceptance = condition(ConditionType::Accepted).and_then(|accepted| accepted.reason);
+        let is_unmatched = condition(ConditionType::Matched).is_some_and(|matched| matched.is_false());
+        Self {
+            uid,
+            namespace: namespace.into(),
+            fleet: status.fleet.as_deref().filter(|_| !is_unmatched).map(Into::into),
+            client_key: connection.and_then(client_key).map(Into::into),
+            joined,
+            is_unknown: false,
+            is_pending: acceptance == Some(AgentReason::PendingApproval),
+            session: connection.map(SessionFacts::from),
+            connected: condition(ConditionType::Connected),
+            healthy: condition(ConditionType::Healthy),
+            config_applied: condition(ConditionType::ConfigApplied),
+            prerequisites: PerKind::from_fn(|kind| condition(result_rules(kind).prerequisite?)?.reason),
+            progress: OfferProgress::of(status),
+            revision: status.revision.as_ref().map(|revision| RevisionFacts::from_status(revision, &status.conditions)),
+            started_at: status.health.as_ref().and_then(|health| health.started_at.as_ref()).map(|time| time.0),
+            attributes: Attributes {
+                identifying: attributes.identifying.into_iter().collect(),
+                non_identifying: attributes.non_identifying.into_iter().collect(),
+            },
+            capabilities: CapabilitySet::from_names(&status.capabilities),
+            settings: status.connection_settings.as_ref().map(|settings| Box::new(settings.into())),
+            failed: failed.map(|failed| Box::new(FailedConfig { error: (*failed.error).into(), at: failed.at.0 })),
+            pod: connection.and_then(|connection| connection.pod.as_ref()).map(|pod| (*pod.name).into()),
+        }
+    }
+}
+
+fn client_key(connection: &ConnectionStatus) -> Option<String> {
+    let address: SocketAddr = connection.remote_address.parse().ok()?;
+    Some(Identity::parse(&connection.identity)?.client_key(address.ip()))
+}
+
+impl From<&ConnectionStatus> for SessionFacts {
+    fn from(connection: &ConnectionStatus) -> Self {
+        let poll_interval = match connection.transport {
+            AgentTransport::WebSocket => None,
+            AgentTransport::Http => Some(Self::UNKNOWN_POLL_INTERVAL),
+        };
+        Self { since: connection.since.0, continued_from: None, heard_at: connection.since.0, poll_interval }
+    }
+}
+
+impl From<&Condition> for ConditionFacts {
+    fn from(condition: &Condition) -> Self {
+        Self {
+            status: ConditionStatus::of(condition),
+            reason: AgentReason::from_name(&condition.reason),
+            since: condition.last_transition_time.0,
+        }
+    }
+}
+
+impl From<&AgentConnectionSettings> for SettingsFacts {
+    fn from(settings: &AgentConnectionSettings) -> Self {
+        Self {
+            offered: settings.offered.as_deref().and_then(parse_offer_hash),
+            is_withheld: !settings.withheld.is_empty(),
+        }
+    }
+}
+
+pub(super) fn parse_offer_hash(digits: &str) -> Option<OfferHash> {
+    let digest = hex::decode(digits).ok()?.try_into().ok()?;
+    Some(OfferHash::from_digest(digest))
+}
+
+impl RevisionFacts {
+    fn from_status(revision: &AssignedRevision, conditions: &[Condition]) -> Self {
+        let since = revision.since.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+        let restarted_at = revision.restarted_at.as_ref().map(|time| time.0);
+        let prerequisites = prerequisites().filter_map(|(_, condition)| find(conditions, condition));
+        let disturbances = prerequisites.map(|condition| condition.last_transition_time.0).chain(restarted_at);
+        Self {
+            hash: (*revision.hash).into(),
+            fleet_uid: (*revision.fleet_uid).into(),
+            rollout_epoch: revision.epoch,
+            since,
+            undisturbed_since: disturbances.fold(since, Timestamp::max),
+            was_unhealthy: revision.was_unhealthy,
+            restarts: revision.restarts,
+            restarted_at,
+            expects_restart: revision.expects_restart,
+        }
+    }
+
+    /// Returns the value for `status.revision`.
+    #[must_use]
+    pub fn to_status(&self) -> AssignedRevision {
+        AssignedRevision {
+            hash: self.hash.to_string(),
+            fleet_uid: self.fleet_uid.to_string(),
+            epoch: self.rollout_epoch,
+            since: Some(Time(self.since)),
+            was_unhealthy: self.was_unhealthy,
+            restarts: self.restarts,
+            expects_restart: self.expects_restart,
+            restarted_at: self.restarted_at.map(Time),
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Missing news is never good news, and never bad news either.
+
+use jiff::SignedDuration;
+use opamp_operator_api::{
+    condition::ConditionStatus,
+    reasons::{
+        AgentReason,
+        FleetReason::{AgentsUnknown, Completed, RolledBack, RollingOut},
+    },
+    rollout::RolloutVerb,
+};
+use serde_json::json;
+
+use super::simulation::SimulatedFleet;
+use crate::{
+    agent_facts::{ConditionFacts, Coverage},
+    rollout::planner::may_roll_back,
+};
+
+/// Returns a fleet whose first agent has just got the update, with a soak of 60 s, and the number of that agent.
+fn with_canary() -> (SimulatedFleet, usize) {
+    let steps = json!([{"agents": 1, "soak": "60s"}, {"agents": "100%"}]);
+    let mut fleet =
+        SimulatedFleet::with(20, &json!({"steps": steps, "progressDeadline": "30s", "maxFailures": "100%"}));
+    fleet.edit("second").run(10);
+    let canary = fleet.having("second")[0];
+    (fleet, canary)
+}
+
+#[test]
+fn step_neither_passes_nor_fails_while_one_of_its_agents_is_unknown() {
+    let (mut fleet, canary) = with_canary();
+    fleet.agent(canary).is_unknown = true;
+    assert_eq!((fleet.run(3_600), fleet.having("second").len()), (AgentsUnknown, 1));
+    assert!(fleet.message().starts_with("the state of 1 of 20 agents is unknown, so the rollout waits"));
+
+    fleet.agent(canary).is_unknown = false;
+    assert_eq!(fleet.run(20), Completed);
+}
+
+#[test]
+fn unknown_agent_of_a_later_step_delays_only_that_step() {
+    let (mut fleet, canary) = with_canary();
+    fleet.agent((canary + 1) % 20).is_unknown = true;
+    assert_eq!((fleet.run(120), fleet.rollout().step_number()), (AgentsUnknown, 2));
+}
+
+#[test]
+fn completed_fleet_counts_an_unknown_agent_only_as_that() {
+    let mut fleet = SimulatedFleet::twenty();
+    fleet.agent(3).is_unknown = true;
+    assert_eq!(fleet.run(5), AgentsUnknown);
+    let counts = fleet.status().agents.clone().unwrap();
+    assert_eq!((counts.matched, counts.unknown), (20, Some(1)));
+    assert_eq!((counts.connected, counts.healthy, counts.up_to_date), (19, 19, 19));
+}
+
+#[test]
+fn soak_ends_only_when_the_news_has_reached_its_end() {
+    let (mut fleet, _) = with_canary();
+    fleet.news_age = SignedDuration::from_secs(100);
+    assert_eq!((fleet.run(155), fleet.having("second").len()), (RollingOut, 1));
+    fleet.run(5);
+    assert_eq!(fleet.having("second").len(), 20);
+}
+
+#[test]
+fn new_leader_continues_the_soak() {
+    let (mut fleet, _) = with_canary();
+    fleet.run(50);
+    fleet.leading_since = fleet.now;
+    fleet.run(10);
+    assert_eq!(fleet.having("second").len(), 20);
+}
+
+#[test]
+fn new_leader_waits_for_the_members_that_the_previous_one_has_counted() {
+    let (mut fleet, canary) = with_canary();
+    let unheard = if canary == 19 { 0 } else { 19 };
+    fleet.agents.remove(unheard);
+    fleet.members.pop();
+    fleet.coverage = Coverage::Partial;
+    assert_eq!((fleet.run(600), fleet.having("second").len()), (AgentsUnknown, 1));
+    let counts = fleet.status().agents.clone().unwrap();
+    assert_eq!((counts.matched, counts.unknown), (20, Some(1)));
+
+    fleet.coverage = Coverage::Complete;
+    assert_eq!(fleet.run(20), Completed);
+}
+
+#[test]
+fn time_after_the_loss_of_its_replica_is_no_soak() {
+    let (mut fleet, canary) = with_canary();
+    fleet.fleet.spec.rollout.max_failures = serde_json::from_value(json!(0)).unwrap();
+    let since = fleet.wait(70).now;
+    let gone = ConditionFacts { status: ConditionStatus::Unknown, reason: Some(AgentReason::ReplicaGone), since };
+    fleet.agent(canary).connected = Some(gone);
+    assert_eq!((fleet.run(60), fleet.received["second"].len()), (RolledBack, 1));
+}
+
+#[test]
+fn first_step_passes_with_the_first_poll_after_the_soak() {
+    let (mut fleet, canary) = with_canary();
+    for _ in 0..3 {
+        fleet.poll(canary);
+        fleet.run(25);
+    }
+    assert_eq!(fleet.having("second").len(), 1, "the last poll was 50 s after the offer");
+    fleet.poll(canary);
+    fleet.run(5);
+    assert_eq!(fleet.having("second").len(), 20);
+}
+
+#[test]
+fn agent_that_misses_three_polls_fails_the_first_step() {
+    let (mut fleet, canary) = with_canary();
+    fleet.fleet.spec.rollout.max_failures = serde_json::from_value(json!(0)).unwrap();
+    fleet.poll(canary);
+    // Three intervals of 30 s, and the progress deadline.
+    assert_eq!(fleet.run(115), RollingOut);
+    assert_eq!((fleet.run(5), fleet.received["second"].len()), (RolledBack, 1));
+}
+
+#[test]
+fn only_a_pending_abort_or_a_new_refusal_is_urgent() {
+    let (mut fleet, _) = with_canary();
+    assert_eq!([0, 1].map(|refusals| may_roll_back(&fleet.fleet, refusals)), [false, true]);
+    fleet.command(RolloutVerb::Abort);
+    assert!(may_roll_back(&fleet.fleet, 0));
+    fleet.run(5);
+    assert!(!may_roll_back(&fleet.fleet, 1));
+}
+
+#[test]
+fn agent_that_has_stopped_polling_does_not_pass_when_its_replica_stops() {
+    let (mut fleet, canary) = with_canary();
+    fleet.fleet.spec.rollout.max_failures = serde_json::from_value(json!(0)).unwrap();
+    fleet.poll(canary);
+    fleet.run(70);
+    fleet.set_connected([canary], ConditionStatus::False);
+    assert_eq!((fleet.run(60), fleet.received["second"].len()), (RolledBack, 1));
+}
+
+#[test]
+fn agent_that_returns_from_a_killed_leader_still_counts() {
+    let (mut fleet, canary) = with_canary();
+    fleet.leading_since = fleet.wait(10).now;
+    fleet.agent(canary).joined = Some(fleet.wait(5).now);
+    fleet.run(5);
+    assert_eq!(fleet.rollout().agents.pending, 1);
+}
+
+#[test]
+fn no_step_passes_while_an_unheard_replica_may_hold_agents_without_an_object() {
+    let (mut fleet, _) = with_canary();
+    fleet.run(5);
+    fleet.coverage = Coverage::Partial;
+    fleet.wait(100).fleet.status.as_mut().unwrap().agents.as_mut().unwrap().without_object = Some(5);
+    assert_eq!(fleet.plan().status.rollout.unwrap().step_number(), 1);
+    fleet.coverage = Coverage::Complete;
+    assert_eq!(fleet.plan().status.rollout.unwrap().step_number(), 2);
+}

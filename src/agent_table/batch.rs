@@ -1,0 +1,66 @@
+//! What a replica sends to the leader, and what the leader answers.
+
+use std::{sync::Arc, time::Duration};
+
+use opamp_operator_core::agent_facts::AgentFacts;
+use serde::{Deserialize, Serialize};
+
+use crate::kubernetes::leases::HolderIdentity;
+
+/// The changes of one replica's agents. Without changes, it shows that the replica's facts are still true.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Batch {
+    pub replica: HolderIdentity,
+    /// Grows with each batch of the replica, so that a delayed request cannot replace newer facts.
+    pub sequence: u64,
+    pub listing: Listing,
+    /// The age of the oldest change that the replica has not sent yet. It is no time, because clocks differ.
+    pub backlog: Duration,
+    /// Whether the replica is cut off, so that its agents do not get what the leader decides.
+    pub is_cut_off: bool,
+    #[serde(with = "shared_facts")]
+    pub changed: Vec<Arc<AgentFacts>>,
+    /// The instance UIDs of the agents that the replica has forgotten.
+    pub removed: Vec<[u8; 16]>,
+}
+
+/// How far a replica has got with telling a leader of all its agents.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub enum Listing {
+    /// All agents follow. The leader forgets those that do not.
+    Begins,
+    Continues,
+    /// The leader has heard of each agent, so only changes follow.
+    Complete,
+}
+
+/// The answer to a batch that the leader has accepted.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub struct Receipt {
+    /// What the previous replicas knew about the agents that have moved here during a rollout.
+    #[serde(with = "shared_facts")]
+    pub moved: Vec<Arc<AgentFacts>>,
+}
+
+/// Why a replica does not accept a batch. The sender must find the leader, and begin a listing.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum BatchRefusal {
+    #[error("it is not the leader")]
+    NotLeading,
+    #[error("it lacks the earlier batches")]
+    OutOfSequence,
+}
+
+mod shared_facts {
+    use serde::{Deserializer, Serializer};
+
+    use super::{AgentFacts, Arc, Deserialize as _};
+
+    pub fn serialize<S: Serializer>(agents: &[Arc<AgentFacts>], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(agents.iter().map(AsRef::as_ref))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Arc<AgentFacts>>, D::Error> {
+        Ok(Vec::<AgentFacts>::deserialize(deserializer)?.into_iter().map(Arc::new).collect())
+    }
+}

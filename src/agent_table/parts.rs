@@ -1,0 +1,342 @@
+//! The content of the table: one part for each replica, and how fresh it is. This module does no I/O, and the time is
+//! an argument.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use jiff::Timestamp;
+use opamp::{
+    InstanceUid,
+    memory::{MemoryBudget, Reservation},
+    shares::ShareKey,
+    time::Now,
+};
+use opamp_operator_api::reasons::AgentReason;
+use opamp_operator_core::{
+    agent_facts::{AgentFacts, ConditionFacts, Coverage, News},
+    agent_summary::Interner,
+    fleets::FleetSnapshot,
+};
+
+use super::{
+    batch::{Batch, BatchRefusal, Listing, Receipt},
+    snapshot::{PartSnapshot, Snapshot},
+    versions::latest,
+};
+use crate::kubernetes::leases::{HolderIdentity, KnownReplica};
+
+/// After this time without a batch, the agents of a replica are unknown. It sends four each second.
+const SILENCE_LIMIT: Duration = Duration::from_secs(4);
+
+/// How long the agents of a replica that is gone stay in the table. A replica keeps a disconnected agent as long.
+const RETENTION: Duration = Duration::from_secs(600);
+
+/// The parts of all replicas.
+pub(super) struct ReplicaParts {
+    parts: BTreeMap<HolderIdentity, Part>,
+    payments: Payments,
+    interner: Interner,
+    /// Grows with each change of any facts.
+    generation: u64,
+}
+
+/// What one replica has reported.
+struct Part {
+    agents: BTreeMap<InstanceUid, Arc<AgentFacts>>,
+    /// The agents from before the current listing that it has not repeated yet. `None` after the listing.
+    unlisted: Option<HashSet<InstanceUid>>,
+    sequence: u64,
+    heard_at: Instant,
+    /// The facts contain everything that has happened until then.
+    news_until: Timestamp,
+    state: PartState,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum PartState {
+    Reporting,
+    /// The replica may have failed, may serve its agents out of reach, or says that it is cut off. They are unknown.
+    Silent,
+    /// The replica has stopped. Its agents count as disconnected since its last news.
+    Gone,
+}
+
+impl ReplicaParts {
+    /// Creates a table without parts. The clients of the agents pay for it from this budget.
+    pub fn new(budget: MemoryBudget) -> Self {
+        let payments = Payments { budget, reservations: HashMap::new() };
+        Self { parts: BTreeMap::new(), payments, interner: Interner::default(), generation: 0 }
+    }
+
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Adds the changes of a replica.
+    pub fn receive(&mut self, batch: Batch, fleets: &FleetSnapshot, now: Now) -> Result<Receipt, BatchRefusal> {
+        let Batch { replica, sequence, listing, backlog, is_cut_off, changed, removed } = batch;
+        let known = self.parts.get(&replica);
+        let is_delayed = known.is_some_and(|part| sequence <= part.sequence);
+        let can_continue = known.is_some_and(|part| part.state != PartState::Gone);
+        if is_delayed || listing != Listing::Begins && !can_continue {
+            return Err(BatchRefusal::OutOfSequence);
+        }
+
+        // Without this part, `self.parts` has only the other replicas.
+        let mut part = self.parts.remove(&replica).unwrap_or_else(|| Part::new(now));
+        let state = if is_cut_off { PartState::Silent } else { PartState::Reporting };
+        let mut has_changed = !changed.is_empty() || !removed.is_empty() || part.state != state;
+        if listing == Listing::Begins {
+            part.begin_listing(fleets);
+        }
+        part.enter(state, fleets);
+        part.sequence = sequence;
+        part.heard_at = now.instant;
+        part.news_until = now.wall.checked_sub(backlog).unwrap_or(Timestamp::MIN);
+
+        for facts in removed.iter().filter_map(|uid| part.agents.remove(&InstanceUid::from_wire(uid)?)) {
+            self.payments.refund(&facts);
+        }
+        let mut receipt = Receipt::default();
+        for facts in changed {
+            receipt.moved.extend(self.insert(&mut part, facts, fleets));
+        }
+        if listing == Listing::Complete
+            && let Some(unlisted) = part.unlisted.take()
+        {
+            part.retain(&mut self.payments, |facts| !unlisted.contains(&facts.uid));
+            has_changed = true;
+        }
+        self.parts.insert(replica, part);
+        self.generation += u64::from(has_changed);
+        Ok(receipt)
+    }
+
+    /// Adds facts to a part. Returns what another replica knew, if the agent has just moved during a rollout.
+    fn insert(
+        &mut self,
+        part: &mut Part,
+        mut facts: Arc<AgentFacts>,
+        fleets: &FleetSnapshot,
+    ) -> Option<Arc<AgentFacts>> {
+        let uid = facts.uid;
+        let previous = part.agents.remove(&uid);
+        if let Some(previous) = &previous {
+            self.payments.refund(previous);
+        }
+        let earlier = self.session_before_move(&facts, previous.as_ref());
+        // An agent without an object looks new to each replica.
+        let joined = earlier.iter().chain(&previous).filter_map(|known| known.joined).min();
+        if joined.is_some() && joined < facts.joined {
+            Arc::make_mut(&mut facts).joined = joined;
+        }
+        if part.state == PartState::Silent {
+            mark_unknown(&mut facts, fleets);
+        }
+        let earlier = earlier.filter(|earlier| fleets.attempt_with(earlier).is_some());
+        if let Some(earlier) = &earlier {
+            Arc::make_mut(&mut facts).continue_from(earlier);
+        }
+        // The facts of this replica's own agents are shared with its bridge, which has accepted their size.
+        if let Some(received) = Arc::get_mut(&mut facts) {
+            received.share_texts(&mut self.interner);
+            let account = self.payments.budget.account(share_key(received));
+            received.limit_attributes(|| account.room());
+            // Each plan compares the attributes with those that it has rendered. Shared ones are equal at a glance.
+            if let Some(previous) = previous.filter(|previous| previous.attributes == received.attributes) {
+                received.attributes = previous.attributes.clone();
+            }
+        }
+        self.payments.charge(&facts);
+        part.agents.insert(uid, facts);
+        if let Some(unlisted) = &mut part.unlisted {
+            unlisted.remove(&uid);
+        }
+        earlier
+    }
+
+    /// Returns the latest version at another replica, if these facts begin the session that follows it.
+    fn session_before_move(&self, facts: &AgentFacts, previous: Option<&Arc<AgentFacts>>) -> Option<Arc<AgentFacts>> {
+        let since = |facts: &AgentFacts| facts.session.map(|session| session.since);
+        if previous.is_some_and(|previous| since(previous) == since(facts)) {
+            return None;
+        }
+        let elsewhere = self.parts.values().filter_map(|part| part.agents.get(&facts.uid));
+        let earlier = latest(elsewhere.chain(previous).filter(|version| version.fleet == facts.fleet))?;
+        // The replica itself follows an agent that connects to it again.
+        if previous.is_some_and(|previous| Arc::ptr_eq(previous, earlier)) {
+            return None;
+        }
+        (earlier.namespace == facts.namespace && since(earlier) < since(facts)).then(|| Arc::clone(earlier))
+    }
+
+    /// Finds the replicas that are silent or gone, and returns how far the news reaches. `replicas` is `None` until
+    /// the Leases are listed.
+    pub fn review(&mut self, replicas: Option<&[KnownReplica]>, fleets: &FleetSnapshot, now: Now) -> News {
+        for (holder, part) in &mut self.parts {
+            let silence = now.instant.saturating_duration_since(part.heard_at);
+            let may_run = replicas.is_none_or(|replicas| replicas.iter().any(|replica| replica.holder == *holder));
+            let state = match part.state {
+                state if silence < SILENCE_LIMIT => state,
+                PartState::Reporting | PartState::Silent if may_run => PartState::Silent,
+                PartState::Reporting | PartState::Silent | PartState::Gone => PartState::Gone,
+            };
+            let agents = part.agents.len();
+            let has_changed = part.enter(state, fleets);
+            if state == PartState::Gone && silence >= RETENTION {
+                part.retain(&mut self.payments, |facts| fleets.rollout_needs(facts));
+            }
+            self.generation += u64::from(has_changed || part.agents.len() != agents);
+        }
+        self.parts.retain(|_, part| part.state != PartState::Gone || !part.agents.is_empty());
+
+        let reporting = self.parts.values().filter(|part| part.state == PartState::Reporting);
+        let until = reporting.map(|part| part.news_until).fold(now.wall, Timestamp::min);
+        let holders = replicas.unwrap_or_default().iter().map(|replica| &replica.holder);
+        let is_complete = replicas.is_some() && holders.clone().all(|holder| self.has_listed(holder));
+        let silent = holders.filter(|holder| !self.is_current(holder));
+        News {
+            until,
+            coverage: if is_complete { Coverage::Complete } else { Coverage::Partial },
+            silent_replicas: silent.map(|holder| holder.replica.clone()).collect(),
+        }
+    }
+
+    /// Returns whether this replica has told the leader of all its agents.
+    pub fn has_listed(&self, replica: &HolderIdentity) -> bool {
+        self.parts.get(replica).is_some_and(|part| part.unlisted.is_none())
+    }
+
+    fn is_current(&self, replica: &HolderIdentity) -> bool {
+        self.parts.get(replica).is_some_and(Part::is_current)
+    }
+
+    /// Returns whether a replica that reports has a session with this agent.
+    pub fn is_connected(&self, uid: InstanceUid) -> bool {
+        let mut versions = self.parts.values().filter_map(|part| part.agents.get(&uid));
+        versions.any(|facts| facts.is_connected() && !facts.is_unknown)
+    }
+
+    /// Forgets what replicas that are gone knew about the agents that have returned to another one.
+    pub fn forget_returned_agents(&mut self) {
+        let gone = self.parts.iter().filter(|(_, part)| part.state == PartState::Gone);
+        for holder in gone.map(|(holder, _)| holder.clone()).collect::<Vec<_>>() {
+            let Some(mut part) = self.parts.remove(&holder) else { continue };
+            part.retain(&mut self.payments, |facts| {
+                let mut elsewhere = self.parts.values().filter_map(|other| other.agents.get(&facts.uid));
+                !elsewhere.any(|other| other.is_connected() && other.namespace == facts.namespace)
+            });
+            self.parts.insert(holder, part);
+        }
+    }
+
+    /// Copies the facts of all parts, so that they can be combined without a lock.
+    pub fn snapshot(&self) -> Snapshot {
+        let parts = self.parts.iter().map(|(holder, part)| PartSnapshot {
+            holder: holder.clone(),
+            is_current: part.is_current(),
+            agents: part.agents.iter().map(|(uid, facts)| (*uid, Arc::clone(facts))).collect(),
+        });
+        Snapshot(parts.collect())
+    }
+}
+
+impl Part {
+    fn new(now: Now) -> Self {
+        Self {
+            agents: BTreeMap::new(),
+            unlisted: None,
+            sequence: 0,
+            heard_at: now.instant,
+            news_until: now.wall,
+            state: PartState::Reporting,
+        }
+    }
+
+    fn is_current(&self) -> bool {
+        self.state == PartState::Reporting && self.unlisted.is_none()
+    }
+
+    /// Makes the agents unknown until the replica repeats them.
+    fn begin_listing(&mut self, fleets: &FleetSnapshot) {
+        self.unlisted = Some(self.agents.keys().copied().collect());
+        self.agents.values_mut().for_each(|facts| mark_unknown(facts, fleets));
+    }
+
+    /// Changes the state, and what follows from it for the agents. Returns whether the state is new.
+    fn enter(&mut self, state: PartState, fleets: &FleetSnapshot) -> bool {
+        if state == self.state {
+            return false;
+        }
+        self.state = state;
+        let left = ConditionFacts::next(None, AgentReason::ConnectionClosed, self.news_until);
+        for (uid, facts) in &mut self.agents {
+            let is_listed = self.unlisted.as_ref().is_none_or(|unlisted| !unlisted.contains(uid));
+            match state {
+                PartState::Reporting if facts.is_unknown && is_listed => Arc::make_mut(facts).is_unknown = false,
+                PartState::Reporting => {}
+                PartState::Silent => mark_unknown(facts, fleets),
+                PartState::Gone => {
+                    let facts = Arc::make_mut(facts);
+                    facts.is_unknown = false;
+                    if facts.is_connected() {
+                        facts.connected = Some(left);
+                    }
+                }
+            }
+        }
+        true
+    }
+
+    fn retain(&mut self, payments: &mut Payments, is_needed: impl Fn(&AgentFacts) -> bool) {
+        self.agents.retain(|_, facts| {
+            let is_kept = is_needed(facts);
+            if !is_kept {
+                payments.refund(facts);
+            }
+            is_kept
+        });
+    }
+}
+
+/// Marks an agent of which news is expected. One that has left during a rollout may have returned, and must not fail.
+fn mark_unknown(facts: &mut Arc<AgentFacts>, fleets: &FleetSnapshot) {
+    if facts.is_connected() || fleets.rollout_needs(facts) {
+        Arc::make_mut(facts).is_unknown = true;
+    }
+}
+
+/// What each client pays for its agents in the table. The leader cannot refuse facts, because they may contain a
+/// failure. A client whose agents use up its share gets no new sessions at the leader.
+struct Payments {
+    budget: MemoryBudget,
+    reservations: HashMap<ShareKey, Reservation>,
+}
+
+impl Payments {
+    fn charge(&mut self, facts: &AgentFacts) {
+        let key = share_key(facts);
+        let reservation = self.reservations.entry(key).or_insert_with(|| self.budget.account(key).empty());
+        reservation.record(reservation.bytes() + price(facts));
+    }
+
+    fn refund(&mut self, facts: &AgentFacts) {
+        let key = share_key(facts);
+        let Some(reservation) = self.reservations.get_mut(&key) else { return };
+        reservation.record(reservation.bytes().saturating_sub(price(facts)));
+        if reservation.bytes() == 0 {
+            self.reservations.remove(&key);
+        }
+    }
+}
+
+fn price(facts: &AgentFacts) -> usize {
+    facts.memory_bytes() + facts.attributes.memory_bytes()
+}
+
+fn share_key(facts: &AgentFacts) -> ShareKey {
+    ShareKey::of(facts.client_key.as_deref().unwrap_or_default(), Some(&facts.namespace))
+}

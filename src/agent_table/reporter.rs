@@ -1,0 +1,269 @@
+//! Sends the facts of this replica's agents to the leader, and notices when the replica is cut off.
+
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use http::{Request, StatusCode};
+use http_body_util::BodyExt as _;
+use opamp::InstanceUid;
+use opamp_operator_core::{agent_facts::AgentFacts, fleets::Contact};
+use opamp_server::{
+    now,
+    work::{off_runtime, without_stalling},
+};
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    task::yield_now,
+    time::{sleep, timeout},
+};
+
+use super::{
+    AgentTable, ROUTE,
+    batch::{Batch, Listing, Receipt},
+    changed_agents::{Change, ChangedAgents, Priority},
+};
+use crate::{kubernetes::leases::HolderIdentity, replicas::client::ReplicaClient};
+
+/// The time between two batches, unless more changes wait. It is part of the time in which a failure stops a rollout.
+const BATCH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A batch ends when its facts have this much memory: about 1,000 usual agents.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// What a removed agent counts towards [`BATCH_BYTES`].
+const REMOVAL_BYTES: usize = 100;
+
+/// How long the leader may take for a batch, and how long a replica may take to say whether it leads.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// After this time without the leader or the API server, a replica is cut off. The promise is 15 s, and the check and
+/// its effect take a moment. A new leader needs 10 s.
+const CONTACT_LIMIT: Duration = Duration::from_secs(14);
+
+/// The source of the facts. The methods must not block.
+pub trait LocalFacts: Send + Sync + 'static {
+    /// Returns the agents of this replica.
+    fn uids(&self) -> Vec<InstanceUid>;
+
+    /// Returns the facts of an agent. `None` if the leader is to forget this replica's version of it.
+    fn facts(&self, uid: InstanceUid) -> Option<Arc<AgentFacts>>;
+
+    /// Adds what the previous replica of an agent knew. The leader has already done so with its copy.
+    fn continue_from(&self, earlier: &AgentFacts);
+}
+
+/// The replica that accepts the batches of this one.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Leader {
+    This,
+    Other(HolderIdentity, SocketAddr),
+}
+
+/// Why the leader has not confirmed a batch.
+enum SendError {
+    /// It is not the leader, or needs a listing.
+    Refused,
+    /// It may or may not have got the batch.
+    Unreachable(anyhow::Error),
+}
+
+/// The reporter of one replica.
+pub struct Reporter {
+    pub holder: HolderIdentity,
+    pub local: Arc<dyn LocalFacts>,
+    pub changed: Arc<ChangedAgents>,
+    /// The table of this replica, which accepts batches while it leads.
+    pub table: Arc<AgentTable>,
+    pub client: ReplicaClient,
+    /// Tells others which replica leads. `None` during the search.
+    pub leader: watch::Sender<Option<Leader>>,
+}
+
+/// The state of a running reporter.
+struct Reporting<'a> {
+    reporter: &'a Reporter,
+    sequence: u64,
+    confirmed_at: &'a Mutex<Instant>,
+}
+
+impl Reporter {
+    /// Reports until the future is dropped.
+    pub async fn run(self) {
+        let confirmed_at = Mutex::new(now().instant);
+        let reporting = Reporting { reporter: &self, sequence: 0, confirmed_at: &confirmed_at };
+        tokio::join!(reporting.run(), self.follow_contact(&confirmed_at));
+    }
+
+    /// Tells the fleets whether this replica is cut off. The watch shows its own heartbeats only while it can write to
+    /// the API server, and read from it.
+    async fn follow_contact(&self, confirmed_at: &Mutex<Instant>) {
+        let started_at = now().instant;
+        let mut contact = Contact::Connected;
+        loop {
+            sleep(BATCH_INTERVAL).await;
+            let heartbeat = self.table.replicas.lock().last_heartbeat(&self.holder).unwrap_or(started_at);
+            let is_lost = |last: Instant| now().instant.saturating_duration_since(last) >= CONTACT_LIMIT;
+            let contacts = [("the API server", heartbeat), ("the leader", *confirmed_at.lock())];
+            let lost = contacts.into_iter().find(|(_, last)| is_lost(*last)).map(|(name, _)| name);
+            let next = if lost.is_some() { Contact::CutOff } else { Contact::Connected };
+            if next == contact {
+                continue;
+            }
+            contact = next;
+            self.table.fleets.set_contact(contact);
+            if let Some(lost) = lost {
+                tracing::warn!("this replica has no contact with {lost}; it offers updates to no further agent");
+            } else {
+                tracing::info!("this replica has contact with the leader and the API server again");
+            }
+        }
+    }
+
+    async fn send(&self, leader: &Leader, batch: Batch, limit: Duration) -> Result<Receipt, SendError> {
+        let Leader::Other(_, address) = leader else {
+            return off_runtime(|| self.table.receive(batch)).map_err(|_| SendError::Refused);
+        };
+        let answer = timeout(limit, self.post(*address, &batch)).await.context("it does not answer");
+        answer.flatten().map_err(SendError::Unreachable)?.ok_or(SendError::Refused)
+    }
+
+    /// Returns `None` if the replica refuses the batch.
+    async fn post(&self, address: SocketAddr, batch: &Batch) -> anyhow::Result<Option<Receipt>> {
+        let body = without_stalling(batch.changed.len() * size_of::<AgentFacts>(), || serde_json::to_vec(batch))?;
+        let response = self.client.send(address, ROUTE, Request::post("/"), body.into()).await?;
+        match response.status() {
+            StatusCode::OK => {}
+            StatusCode::CONFLICT | StatusCode::MISDIRECTED_REQUEST => return Ok(None),
+            status => anyhow::bail!("it answers {status}"),
+        }
+        let body = response.into_body().collect().await?.to_bytes();
+        Ok(Some(without_stalling(body.len(), || serde_json::from_slice(&body))?))
+    }
+}
+
+impl Reporting<'_> {
+    async fn run(mut self) {
+        loop {
+            self.reporter.changed.clear();
+            if let Some(leader) = self.find_leader().await {
+                self.reporter.leader.send_replace(Some(leader.clone()));
+                self.report_to(&leader).await;
+                self.reporter.leader.send_replace(None);
+            }
+            sleep(BATCH_INTERVAL).await;
+        }
+    }
+
+    /// Asks all replicas to begin a listing. Only the leader agrees.
+    async fn find_leader(&mut self) -> Option<Leader> {
+        let reporter = self.reporter;
+        let replicas = reporter.table.replicas.lock().replicas(now().instant);
+        let others = replicas.into_iter().filter(|replica| replica.holder != reporter.holder);
+        let others = others.filter_map(|replica| Some(Leader::Other(replica.holder, replica.address?)));
+        let ask = |candidate: Leader| {
+            let batch = self.empty_batch(Listing::Begins);
+            async move { (reporter.send(&candidate, batch, SEARCH_TIMEOUT).await, candidate) }
+        };
+        let mut answers: FuturesUnordered<_> = others.chain([Leader::This]).map(ask).collect();
+        while let Some((answer, candidate)) = answers.next().await {
+            match answer {
+                Ok(_) => return Some(candidate),
+                Err(SendError::Refused) => {}
+                Err(SendError::Unreachable(error)) => {
+                    tracing::debug!(?candidate, error = format!("{error:#}"), "cannot reach a replica");
+                }
+            }
+        }
+        None
+    }
+
+    /// Lists all agents, and then sends their changes, for as long as this replica seems to lead.
+    async fn report_to(&mut self, leader: &Leader) {
+        let Reporter { local, changed, .. } = self.reporter;
+        let began_at = now().instant;
+        *self.confirmed_at.lock() = began_at;
+        changed.list(local.uids().into_iter().map(|uid| Change { uid, at: began_at }));
+        let mut listing = Listing::Continues;
+        loop {
+            let (mut batch, changes, is_full) = self.next_batch();
+            if !changed.is_listing() {
+                listing = Listing::Complete;
+            }
+            batch.listing = listing;
+            match self.reporter.send(leader, batch, BATCH_TIMEOUT).await {
+                Ok(receipt) => {
+                    *self.confirmed_at.lock() = now().instant;
+                    receipt.moved.iter().for_each(|earlier| local.continue_from(earlier));
+                }
+                Err(SendError::Refused) => return,
+                Err(SendError::Unreachable(error)) => {
+                    tracing::debug!(?leader, error = format!("{error:#}"), "cannot reach the leader");
+                    if self.is_lost(leader) {
+                        return;
+                    }
+                    changed.list(changes);
+                    sleep(BATCH_INTERVAL).await;
+                    continue;
+                }
+            }
+            if is_full {
+                yield_now().await;
+            } else {
+                sleep(BATCH_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Returns whether to look for another leader. A new listing is expensive, so a busy leader gets more attempts.
+    fn is_lost(&self, leader: &Leader) -> bool {
+        let Leader::Other(holder, _) = leader else { return false };
+        let table = &self.reporter.table;
+        let now = now().instant;
+        let is_alive = table.replicas.lock().is_alive(holder, now);
+        let is_leading_here = table.parts.lock().is_some();
+        !is_alive || is_leading_here || now.saturating_duration_since(*self.confirmed_at.lock()) >= CONTACT_LIMIT
+    }
+
+    /// Returns the next batch, the changes in it, and whether more are due.
+    fn next_batch(&mut self) -> (Batch, Vec<Change>, bool) {
+        let Reporter { local, changed, .. } = self.reporter;
+        let now = now().instant;
+        let mut batch = self.empty_batch(Listing::Continues);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        while bytes < BATCH_BYTES {
+            let preferred = if bytes < BATCH_BYTES / 2 { Priority::Problem } else { Priority::Ordinary };
+            let Some(change) = changed.take(preferred, now) else { break };
+            changes.push(change);
+            if let Some(facts) = local.facts(change.uid) {
+                bytes += facts.memory_bytes() + facts.attributes.memory_bytes();
+                batch.changed.push(facts);
+            } else {
+                bytes += REMOVAL_BYTES;
+                batch.removed.push(*change.uid.as_bytes());
+            }
+        }
+        batch.backlog = changed.oldest().map_or(Duration::ZERO, |oldest| now.saturating_duration_since(oldest));
+        (batch, changes, bytes >= BATCH_BYTES)
+    }
+
+    fn empty_batch(&mut self, listing: Listing) -> Batch {
+        self.sequence += 1;
+        Batch {
+            replica: self.reporter.holder.clone(),
+            sequence: self.sequence,
+            listing,
+            backlog: Duration::ZERO,
+            is_cut_off: self.reporter.table.fleets.contact() == Contact::CutOff,
+            changed: Vec::new(),
+            removed: Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,368 @@
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use jiff::Timestamp;
+use opamp::{InstanceUid, memory::MemoryBudget, time::Now};
+use opamp_operator_api::{ObjectKey, reasons::AgentReason, remote_config::TemplateMode};
+use opamp_operator_core::{
+    agent_facts::{AgentFacts, ConditionFacts, Coverage, News, RevisionFacts, SessionFacts},
+    agent_summary::AgentSummary,
+    fixtures::{facts, fleet, member, revision, summaries, with},
+    fleets::{
+        FleetEntry, FleetSnapshot, LoadedRevision, Policy,
+        fleet::{Offering, Revisions, RolloutAttempt},
+    },
+    revisions::revision::ContentOrigin,
+    rollout::order::Threshold,
+};
+use serde_json::{Value, json};
+
+use super::{
+    batch::{Batch, BatchRefusal, Listing, Receipt},
+    changed_agents::{Change, ChangedAgents, Priority},
+    parts::ReplicaParts,
+};
+use crate::kubernetes::leases::{HolderIdentity, KnownReplica};
+
+const START: Timestamp = Timestamp::constant(1_800_000_000, 0);
+
+/// A leader with the replicas `a` and `b`, whose fleet rolls out an update.
+struct Leader {
+    parts: ReplicaParts,
+    budget: MemoryBudget,
+    fleets: FleetSnapshot,
+    update: String,
+    replicas: Vec<&'static str>,
+    objects: Vec<Arc<AgentSummary>>,
+    sequence: u64,
+    now: Now,
+}
+
+fn holder(replica: &str) -> HolderIdentity {
+    HolderIdentity::new(replica, "first")
+}
+
+impl Leader {
+    fn new() -> Self {
+        let content = revision("update", ContentOrigin::Inline, TemplateMode::Disabled);
+        let update = content.hash().short();
+        let attempt = Some(Arc::new(RolloutAttempt { rollout_epoch: 2, started_at: START, step: 1, selector: None }));
+        let loaded = Some(Arc::new(LoadedRevision::new(content.hash(), content)));
+        let revisions =
+            Revisions { current: None, update: loaded, threshold: Threshold::All, rollout_epoch: 2, attempt };
+        let edge = FleetEntry {
+            uid: "edge-uid".into(),
+            offering: Offering::Revisions(revisions),
+            ..fleet("telemetry", "edge")
+        };
+        let budget = MemoryBudget::new(1 << 20);
+        Self {
+            parts: ReplicaParts::new(budget.clone()),
+            budget,
+            fleets: FleetSnapshot::new(vec![Arc::new(edge)], Policy::default(), 1),
+            update,
+            replicas: vec!["a", "b"],
+            objects: Vec::new(),
+            sequence: 0,
+            now: Now { instant: Instant::now(), wall: START },
+        }
+    }
+
+    /// Returns a leader to which both replicas have listed no agents.
+    fn listed() -> Self {
+        let mut leader = Self::new();
+        for replica in ["a", "b"] {
+            leader.send(replica, Listing::Begins, []).unwrap();
+            leader.report(replica, []);
+        }
+        leader
+    }
+
+    fn batch(&mut self, replica: &str, listing: Listing, changed: impl IntoIterator<Item = AgentFacts>) -> Batch {
+        self.sequence += 1;
+        let changed = changed.into_iter().map(Arc::new).collect();
+        let sequence = self.sequence;
+        Batch {
+            replica: holder(replica),
+            sequence,
+            listing,
+            backlog: Duration::ZERO,
+            is_cut_off: false,
+            changed,
+            removed: Vec::new(),
+        }
+    }
+
+    fn receive(&mut self, batch: Batch) -> Result<Receipt, BatchRefusal> {
+        self.parts.receive(batch, &self.fleets, self.now)
+    }
+
+    fn send(
+        &mut self,
+        replica: &str,
+        listing: Listing,
+        changed: impl IntoIterator<Item = AgentFacts>,
+    ) -> Result<Receipt, BatchRefusal> {
+        let batch = self.batch(replica, listing, changed);
+        self.receive(batch)
+    }
+
+    fn report(&mut self, replica: &str, changed: impl IntoIterator<Item = AgentFacts>) -> Receipt {
+        self.send(replica, Listing::Complete, changed).unwrap()
+    }
+
+    fn wait(&mut self, seconds: u64) -> &mut Self {
+        let time = Duration::from_secs(seconds);
+        self.now = Now { instant: self.now.instant + time, wall: self.now.wall + time };
+        self
+    }
+
+    fn review(&mut self) -> News {
+        let known = |replica: &&str| KnownReplica { holder: holder(replica), address: None, is_alive: true };
+        let replicas: Vec<_> = self.replicas.iter().map(known).collect();
+        self.parts.review(Some(&replicas), &self.fleets, self.now)
+    }
+
+    fn agents(&mut self) -> Vec<Arc<AgentFacts>> {
+        self.review();
+        self.parts.forget_returned_agents();
+        self.parts.snapshot().content(&self.objects).agents
+    }
+
+    fn states(&mut self) -> Vec<&'static str> {
+        let state = |agent: &Arc<AgentFacts>| match (agent.is_unknown, agent.is_connected()) {
+            (true, _) => "unknown",
+            (false, true) => "connected",
+            (false, false) => "disconnected",
+        };
+        self.agents().iter().map(state).collect()
+    }
+
+    /// Returns an agent that connects now, and runs an earlier revision.
+    fn agent(&self, number: u32) -> AgentFacts {
+        let since = self.now.wall;
+        let session = SessionFacts { since, continued_from: None, heard_at: since, poll_interval: None };
+        AgentFacts { session: Some(session), started_at: Some(START), ..AgentFacts::clone(&facts([member(number)])[0]) }
+    }
+
+    fn updated_agent(&self, number: u32) -> AgentFacts {
+        let revision = RevisionFacts::assigned(&self.update, "edge-uid", 2, self.now.wall);
+        AgentFacts { revision: Some(revision), ..self.agent(number) }
+    }
+
+    fn ended(&self, agent: AgentFacts, reason: AgentReason) -> AgentFacts {
+        AgentFacts { connected: Some(ConditionFacts::next(None, reason, self.now.wall)), ..agent }
+    }
+}
+
+fn polling(mut agent: AgentFacts) -> AgentFacts {
+    agent.session.as_mut().unwrap().poll_interval = Some(Duration::from_secs(30));
+    agent
+}
+
+fn written_by(replica: &str, mut object: Value) -> Value {
+    object["status"]["connection"] = json!({"transport": "WebSocket", "replica": replica, "incarnation": "first",
+        "epoch": 1, "since": START, "method": "Anonymous", "identity": "anonymous", "remoteAddress": "10.0.0.9:1"});
+    object
+}
+
+#[test]
+fn replica_knows_better_than_the_object_that_it_has_written() {
+    let mut leader = Leader::listed();
+    leader.objects = summaries([written_by("a", member(1))]);
+    let left = leader.ended(leader.agent(1), AgentReason::ConnectionClosed);
+    leader.report("a", [left, leader.agent(2)]);
+    assert_eq!(leader.states(), ["disconnected", "connected"]);
+    let without_object = leader.parts.snapshot().content(&leader.objects).without_object;
+    assert_eq!(Vec::from_iter(without_object), [(ObjectKey::new("telemetry", "edge"), 1)]);
+}
+
+#[test]
+fn object_of_a_disconnected_agent_knows_better_where_it_belongs() {
+    let mut leader = Leader::listed();
+    leader.report("a", [leader.ended(leader.agent(1), AgentReason::ConnectionClosed)]);
+    let mut object = written_by("a", with(member(1), 1, "False", "ConnectionClosed"));
+    object["status"]["conditions"][1]["lastTransitionTime"] = json!(START);
+    object["status"]["fleet"] = json!("other");
+    leader.objects = summaries([object]);
+    assert_eq!(leader.agents()[0].fleet.as_deref(), Some("other"));
+}
+
+#[test]
+fn agents_of_a_silent_replica_are_unknown_until_it_reports_again() {
+    let mut leader = Leader::listed();
+    leader.report("a", [leader.agent(1)]);
+    leader.report("b", [leader.agent(2)]);
+    leader.wait(3).report("a", []);
+    assert_eq!(leader.review().until, START, "no soak ends on old news");
+
+    leader.wait(1);
+    assert_eq!(leader.states(), ["connected", "unknown"]);
+    let news = leader.review();
+    assert_eq!((news.until, news.silent_replicas), (START + Duration::from_secs(3), vec!["b".to_owned()]));
+
+    leader.report("b", []);
+    assert_eq!(leader.states(), ["connected", "connected"]);
+}
+
+#[test]
+fn news_ends_at_the_oldest_change_that_a_replica_has_not_sent() {
+    let mut leader = Leader::listed();
+    let batch = Batch { backlog: Duration::from_secs(7), ..leader.batch("a", Listing::Complete, []) };
+    leader.receive(batch).unwrap();
+    assert_eq!(leader.review().until, START - Duration::from_secs(7));
+}
+
+#[test]
+fn new_leader_does_not_trust_the_objects_of_a_replica_that_has_not_listed() {
+    let mut leader = Leader::new();
+    leader.objects = summaries([written_by("b", member(1))]);
+    assert_eq!(leader.send("b", Listing::Complete, []).err(), Some(BatchRefusal::OutOfSequence));
+    leader.send("a", Listing::Begins, []).unwrap();
+    leader.report("a", []);
+    assert_eq!((leader.states(), leader.review().coverage), (vec!["unknown"], Coverage::Partial));
+
+    leader.send("b", Listing::Begins, []).unwrap();
+    leader.report("b", [leader.agent(1)]);
+    assert_eq!((leader.states(), leader.review().coverage), (vec!["connected"], Coverage::Complete));
+}
+
+#[test]
+fn listing_replaces_what_a_replica_has_said_before() {
+    let mut leader = Leader::listed();
+    leader.report("a", [leader.agent(1), leader.agent(2)]);
+    leader.send("a", Listing::Begins, []).unwrap();
+    leader.send("a", Listing::Continues, [leader.agent(2)]).unwrap();
+    assert_eq!(leader.states(), ["unknown", "connected"]);
+    leader.report("a", []);
+    assert_eq!(leader.states(), ["connected"]);
+}
+
+#[test]
+fn delayed_batch_does_not_replace_newer_facts() {
+    let mut leader = Leader::listed();
+    let delayed = leader.batch("a", Listing::Complete, [leader.agent(1)]);
+    leader.report("a", [leader.ended(leader.agent(1), AgentReason::ConnectionClosed)]);
+    assert_eq!(leader.receive(delayed).err(), Some(BatchRefusal::OutOfSequence));
+    assert_eq!(leader.states(), ["disconnected"]);
+}
+
+#[test]
+fn agents_of_a_stopped_replica_are_disconnected_since_its_last_news() {
+    let mut leader = Leader::listed();
+    leader.report("b", [leader.updated_agent(1), leader.agent(2)]);
+    leader.replicas = vec!["a"];
+    let left_at = leader.wait(70).agents().iter().map(|agent| agent.connected.unwrap().since).collect::<Vec<_>>();
+    assert_eq!((leader.states(), left_at), (vec!["disconnected"; 2], vec![START; 2]));
+
+    leader.wait(600);
+    assert_eq!(leader.agents().len(), 1, "the rollout still needs the agent with the update");
+}
+
+#[test]
+fn agent_that_moves_is_counted_once_and_keeps_its_soak() {
+    let mut leader = Leader::listed();
+    let first = leader.updated_agent(1);
+    leader.report("a", [first.clone()]);
+    leader.wait(2);
+    let receipt = leader.report("b", [leader.updated_agent(1)]);
+    assert_eq!(receipt.moved, [Arc::new(first.clone())], "the new replica must remember the soak");
+
+    // The first replica notices only now that the old connection is dead.
+    leader.wait(1);
+    leader.report("a", [leader.ended(first, AgentReason::ConnectionClosed)]);
+    assert_eq!(leader.states(), ["connected"]);
+    assert_eq!(leader.agents()[0].revision.as_ref().unwrap().undisturbed_since, START);
+}
+
+#[test]
+fn agent_that_polls_elsewhere_is_not_lost_until_it_says_goodbye() {
+    for (reason, expected) in
+        [(AgentReason::HeartbeatMissing, "connected"), (AgentReason::AgentDisconnected, "disconnected")]
+    {
+        let mut leader = Leader::listed();
+        leader.report("a", [polling(leader.agent(1))]);
+        leader.wait(1);
+        leader.report("b", [leader.ended(polling(leader.agent(1)), reason)]);
+        assert_eq!(leader.states(), [expected], "{reason:?}");
+    }
+}
+
+#[test]
+fn client_of_another_namespace_cannot_hide_an_agent() {
+    let mut leader = Leader::listed();
+    leader.report("a", [leader.agent(1)]);
+    leader.wait(1);
+    leader.report("b", [AgentFacts { namespace: "bank".into(), ..leader.agent(1) }]);
+    let namespaces: Vec<_> = leader.agents().iter().map(|agent| agent.namespace.to_string()).collect();
+    assert_eq!(namespaces, ["telemetry", "bank"]);
+}
+
+#[test]
+fn clients_pay_for_the_table_until_their_agents_are_removed() {
+    let mut leader = Leader::listed();
+    let large = |number| {
+        let mut agent = leader.agent(number);
+        agent.attributes.identifying = (0..64).map(|key| (format!("{key:0256}"), "v".repeat(256))).collect();
+        agent
+    };
+    let agents: Vec<_> = (0..100).map(large).collect();
+    let removed = agents.iter().map(|agent| *agent.uid.as_bytes()).collect();
+    leader.report("a", agents);
+    assert_eq!(leader.agents().len(), 100, "no agent is dropped");
+    assert!((1 << 19..1 << 20).contains(&leader.budget.used()), "{}", leader.budget.used());
+
+    let batch = Batch { removed, ..leader.batch("a", Listing::Complete, []) };
+    leader.receive(batch).unwrap();
+    assert_eq!((leader.agents().len(), leader.budget.used()), (0, 0));
+}
+
+#[test]
+fn problem_is_sent_at_once_and_other_changes_merge_for_a_second() {
+    let (changed, start) = (ChangedAgents::default(), Instant::now());
+    let [busy, failing] = [1, 2].map(|number| InstanceUid::from_wire(&[number; 16]).unwrap());
+    let after = |milliseconds| start + Duration::from_millis(milliseconds);
+    changed.mark(busy, Priority::Ordinary, start);
+    changed.mark(busy, Priority::Ordinary, after(500));
+    changed.mark(failing, Priority::Problem, after(600));
+
+    let take = |milliseconds| changed.take(Priority::Problem, after(milliseconds));
+    assert_eq!([take(600), take(999)], [Some(Change { uid: failing, at: after(600) }), None]);
+    assert_eq!(changed.oldest(), Some(start));
+    assert_eq!([take(1_000), take(9_000)], [Some(Change { uid: busy, at: start }), None]);
+}
+
+#[test]
+fn agents_of_a_replica_that_says_it_is_cut_off_are_unknown() {
+    let mut leader = Leader::listed();
+    leader.report("a", [leader.agent(1)]);
+    let batch = leader.batch("a", Listing::Complete, [leader.agent(2)]);
+    leader.receive(Batch { is_cut_off: true, ..batch }).unwrap();
+    assert_eq!((leader.states(), leader.review().silent_replicas), (vec!["unknown"; 2], vec!["a".into()]));
+    leader.report("a", []);
+    assert_eq!(leader.states(), ["connected"; 2]);
+}
+
+#[test]
+fn agent_that_has_left_with_the_update_is_unknown_while_its_replica_is_silent() {
+    let mut leader = Leader::listed();
+    let left =
+        [leader.updated_agent(1), leader.agent(2)].map(|agent| leader.ended(agent, AgentReason::ConnectionClosed));
+    leader.report("a", left);
+    assert_eq!(leader.wait(4).states(), ["unknown", "disconnected"]);
+    leader.report("a", []);
+    assert_eq!(leader.states(), ["disconnected"; 2]);
+}
+
+#[test]
+fn agent_that_moves_is_not_new() {
+    let mut leader = Leader::listed();
+    leader.report("a", [AgentFacts { joined: Some(START), ..leader.agent(1) }]);
+    let joined = Some(leader.wait(1).now.wall);
+    for _ in 0..2 {
+        leader.report("b", [AgentFacts { joined, ..leader.agent(1) }]);
+        assert_eq!(leader.agents()[0].joined, Some(START));
+    }
+}

@@ -1,0 +1,50 @@
+//! Handles the calls of the reporter, which sends the facts of this replica's agents to the leader.
+
+use std::sync::Arc;
+
+use opamp::InstanceUid;
+use opamp_operator_core::agent_facts::AgentFacts;
+use opamp_server::now;
+
+use super::{Bridge, agent_state::AgentState};
+use crate::agent_table::{changed_agents::Priority, reporter::LocalFacts};
+
+impl LocalFacts for Bridge {
+    fn uids(&self) -> Vec<InstanceUid> {
+        self.agents.uids()
+    }
+
+    fn facts(&self, uid: InstanceUid) -> Option<Arc<AgentFacts>> {
+        self.agents.inspect(uid, |state| state.facts.clone())?
+    }
+
+    fn continue_from(&self, earlier: &AgentFacts) {
+        self.agents.inspect(earlier.uid, |state| {
+            if let Some(facts) = &mut state.facts {
+                Arc::make_mut(facts).continue_from(earlier);
+            }
+        });
+    }
+}
+
+impl Bridge {
+    /// Drops the state of an agent if it is obsolete, and tells the leader.
+    pub(super) fn drop_agent_if(&self, uid: InstanceUid, is_obsolete: impl FnOnce(&AgentState) -> bool) {
+        let mut had_facts = false;
+        self.agents.drop_if(uid, |state| {
+            let is_dropped = is_obsolete(state);
+            had_facts = is_dropped && state.facts.is_some();
+            is_dropped
+        });
+        if had_facts {
+            self.parts.changed_agents.mark(uid, Priority::Ordinary, now().instant);
+        }
+    }
+
+    /// Returns whether a rollout still needs this replica's word on an agent that has left.
+    pub(super) fn rollout_needs(&self, state: &AgentState) -> bool {
+        let Some(facts) = &state.facts else { return false };
+        // The replica to which it has moved reports it.
+        state.remote_claim(&self.settings.owner).is_none() && self.parts.fleet_cache.load().rollout_needs(facts)
+    }
+}

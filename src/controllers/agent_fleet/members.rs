@@ -1,0 +1,137 @@
+//! Follows the table of agents, and finds the fleets that must be reconciled because of it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::{Stream, stream};
+use opamp_operator_api::{ObjectKey, rollout::RolloutPhase};
+use opamp_operator_core::{
+    agent_facts::{AgentFacts, News},
+    fleets::counters::{FleetMembers, group_by_fleet},
+    rollout::planner::may_roll_back,
+};
+use opamp_server::work::off_runtime;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    agent_table::{AgentTable, TableVersion},
+    controllers::context::LeaderContext,
+};
+
+/// How often the leader looks for news. During a rollout, a small table is read as often.
+const NEWS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The longest pause between two passes over a table that changes. A fleet's status is written no more often.
+const MAX_PASS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause for each agent, so that the leader spends only a part of its time on a large fleet.
+const PAUSE_PER_AGENT: Duration = Duration::from_micros(10);
+
+/// The members of all fleets at one time.
+#[derive(Clone)]
+pub struct Members {
+    fleets: Arc<FleetContents>,
+    version: TableVersion,
+    pub news: News,
+}
+
+struct FleetContents {
+    members: FleetMembers,
+    without_object: BTreeMap<ObjectKey, usize>,
+    refusals: BTreeMap<ObjectKey, usize>,
+}
+
+impl Members {
+    /// Reads the table, which has at least this news.
+    pub fn read(table: &AgentTable, news: News) -> Self {
+        let version = table.version();
+        let content = table.content();
+        let members = group_by_fleet(&content.agents);
+        let count = |members: &[Arc<AgentFacts>]| {
+            members.iter().filter(|agent| agent.is_connected() && agent.refuses()).count()
+        };
+        let refusals = members.iter().map(|(fleet, members)| (fleet.clone(), count(members))).collect();
+        let fleets = FleetContents { members, without_object: content.without_object, refusals };
+        Self { fleets: Arc::new(fleets), version, news }
+    }
+
+    /// Returns the members of a fleet, ordered by UID.
+    pub fn of(&self, fleet: &ObjectKey) -> &[Arc<AgentFacts>] {
+        self.fleets.members.get(fleet).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns how many members of a fleet have no object.
+    pub fn without_object(&self, fleet: &ObjectKey) -> usize {
+        self.fleets.without_object.get(fleet).copied().unwrap_or_default()
+    }
+
+    fn total(&self) -> usize {
+        self.fleets.members.values().map(Vec::len).sum()
+    }
+
+    /// Returns how many connected members of a fleet refuse their revision.
+    pub fn refusals(&self, fleet: &ObjectKey) -> usize {
+        self.fleets.refusals.get(fleet).copied().unwrap_or_default()
+    }
+
+    /// Returns whether the status of a fleet may differ between both.
+    fn differs_in(&self, other: &Self, fleet: &ObjectKey) -> bool {
+        self.news.coverage != other.news.coverage
+            || self.news.silent_replicas != other.news.silent_replicas
+            || !Arc::ptr_eq(&self.fleets, &other.fleets) && self.of(fleet) != other.of(fleet)
+    }
+}
+
+/// Returns how long the leader pauses before it looks at this many agents again, during a rollout.
+pub(super) fn pause_for(agents: usize) -> Duration {
+    let agents = u32::try_from(agents).unwrap_or(u32::MAX);
+    PAUSE_PER_AGENT.saturating_mul(agents).clamp(NEWS_INTERVAL, MAX_PASS_INTERVAL)
+}
+
+/// Keeps the members of all fleets up to date. Yields the fleets whose members have changed.
+pub(super) fn follow(context: Arc<LeaderContext>) -> impl Stream<Item = Vec<ObjectKey>> {
+    stream::unfold((context, Instant::now()), async |(context, mut read_at)| {
+        sleep(NEWS_INTERVAL).await;
+        let changed = off_runtime(|| update(&context, &mut read_at));
+        Some((changed, (context, read_at)))
+    })
+}
+
+fn update(context: &LeaderContext, read_at: &mut Instant) -> Vec<ObjectKey> {
+    let table = &context.replica.table;
+    let fleets = context.fleets.store.state();
+    let previous = context.members.load_full();
+    let is_rolling_out = fleets.iter().any(|fleet| fleet.rollout_phase() == RolloutPhase::Progressing);
+    let pause = if is_rolling_out { pause_for(previous.total()) } else { MAX_PASS_INTERVAL };
+
+    let news = table.review();
+    let members = if table.version() == previous.version {
+        Arc::new(Members { news, ..Members::clone(&previous) })
+    } else if read_at.elapsed() >= pause {
+        let members = Members::read(table, news);
+        // On a busy machine, a pass can take longer than the pause.
+        *read_at = Instant::now();
+        Arc::new(members)
+    } else {
+        Arc::clone(&previous)
+    };
+    context.members.store(Arc::clone(&members));
+    context.comparisons.lock().retain(|fleet, _| !members.of(fleet).is_empty());
+
+    let mut urgent = BTreeSet::new();
+    let mut changed = Vec::new();
+    for fleet in fleets {
+        let key = ObjectKey::of(&*fleet);
+        if may_roll_back(&fleet, members.refusals(&key)) {
+            urgent.insert(key.clone());
+        }
+        if members.differs_in(&previous, &key) {
+            changed.push(key);
+        }
+    }
+    context.fleets.set_urgent(urgent);
+    changed
+}
