@@ -11,6 +11,8 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
+    mem,
+    ops::Bound,
     sync::Arc,
 };
 
@@ -31,6 +33,10 @@ pub const MAX_AGENTS_PER_CONNECTION: usize = 1_000;
 /// Maximum number of messages in the queue of one connection. Each agent has at most a few, and the server closes the
 /// connection of a peer that does not read.
 const OUTBOX_LIMIT: usize = 4 * MAX_AGENTS_PER_CONNECTION;
+
+/// How many agents of a gateway get their offers in one turn. In between, the server reads their answers, so a refusal
+/// does not wait behind the offers for all others.
+const PUSHES_PER_TURN: usize = 8;
 
 /// The WebSockets on which at least one agent has sent a message.
 #[derive(Default)]
@@ -56,6 +62,8 @@ pub struct PendingPushes {
     pub outbox: Vec<Outbound>,
     /// Agents whose offers must be checked.
     pub agents: BTreeSet<InstanceUid>,
+    /// The agent with which the last turn has ended. The next one continues there, so that no agent waits forever.
+    last_taken: Option<InstanceUid>,
 }
 
 /// The result of adding an agent to a connection.
@@ -165,7 +173,7 @@ impl Connections {
 
     /// Takes the pending pushes of a connection. If the fleets have a new generation, the offers of all agents must be
     /// checked, otherwise only those of the agents that were passed to [`Self::wake`]. A gateway may be woken for each
-    /// of its thousand agents.
+    /// of its thousand agents. If more than [`PUSHES_PER_TURN`] are due, wakes the connection again for the others.
     pub fn take_due(&self, connection: ConnectionId, generation: u64) -> PendingPushes {
         let mut open = self.open.lock();
         let Some(state) = open.get_mut(&connection) else { return PendingPushes::default() };
@@ -174,7 +182,21 @@ impl Connections {
             state.generation = generation;
             due.agents = state.agents.iter().copied().collect();
         }
-        due
+        if due.agents.len() <= PUSHES_PER_TURN {
+            return due;
+        }
+
+        let start = due.last_taken.map_or(Bound::Unbounded, Bound::Excluded);
+        let next = due.agents.range((start, Bound::Unbounded)).chain(&due.agents);
+        let taken: Vec<_> = next.take(PUSHES_PER_TURN).copied().collect();
+        for uid in &taken {
+            due.agents.remove(uid);
+        }
+        let outbox = mem::take(&mut due.outbox);
+        due.last_taken = taken.last().copied();
+        state.due = Some(Box::new(due));
+        state.connection.wake();
+        PendingPushes { outbox, agents: taken.into_iter().collect(), last_taken: None }
     }
 
     /// Pings the peer of a connection.
@@ -268,7 +290,7 @@ mod tests {
     fn take_due_returns_woken_agents_and_all_agents_after_a_fleet_change() {
         let connections = Connections::default();
         let gateway = connection(1);
-        let mut uids: Vec<_> = (0..10).map(|_| InstanceUid::generate()).collect();
+        let mut uids: Vec<_> = (0..8).map(|_| InstanceUid::generate()).collect();
         uids.sort_unstable();
         for uid in &uids {
             let _ = connections.add_agent(&gateway, *uid);
@@ -283,6 +305,22 @@ mod tests {
         connections.wake(gateway.id, uids[3]);
         assert_eq!(due(2), uids, "each once");
         assert_eq!(due(2), []);
+    }
+
+    #[test]
+    fn agents_of_a_gateway_take_turns_even_if_the_fleets_change_all_the_time() {
+        let connections = Connections::default();
+        let gateway = connection(1);
+        for _ in 0..24 {
+            let _ = connections.add_agent(&gateway, InstanceUid::generate());
+        }
+        let mut served = BTreeSet::new();
+        for generation in 1..=3 {
+            let due = connections.take_due(gateway.id, generation).agents;
+            assert_eq!((due.len(), gateway.take_wake()), (8, true));
+            served.extend(due);
+        }
+        assert_eq!(served.len(), 24);
     }
 
     #[test]

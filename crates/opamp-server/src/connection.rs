@@ -103,11 +103,15 @@ impl Connection {
     pub(super) async fn signalled(&self) {
         poll_fn(|context| {
             self.task.register(context.waker());
-            let is_signalled =
-                self.wake.load(Ordering::Acquire) || self.ping.load(Ordering::Acquire) || self.close_reason().is_some();
+            let is_signalled = self.is_woken() || self.ping.load(Ordering::Acquire) || self.close_reason().is_some();
             if is_signalled { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
+    }
+
+    /// Returns whether a call to [`Self::wake`] is pending.
+    pub(super) fn is_woken(&self) -> bool {
+        self.wake.load(Ordering::Acquire)
     }
 
     /// Waits for a call to [`Self::close`].

@@ -138,7 +138,9 @@ async fn gateway_receives_one_configuration_message_per_agent() {
         agent.join(&gateway);
     }
     replica.publish(edge("second"));
-    let pushed = gateway.due();
+    let turns = [gateway.due(), gateway.due(), gateway.due()];
+    assert_eq!(turns.each_ref().map(Vec::len), [8, 8, 4]);
+    let pushed = turns.concat();
     let addressees: BTreeSet<_> = pushed.iter().map(|message| message.instance_uid.to_vec()).collect();
     assert_eq!(addressees, agents.iter().map(|agent| agent.uid.as_bytes().to_vec()).collect());
     assert!(pushed.iter().all(|message| text(message).as_deref() == Some("second")));

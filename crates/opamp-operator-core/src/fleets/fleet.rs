@@ -347,7 +347,7 @@ impl FleetEntry {
     #[must_use]
     pub fn attempt_of(&self, revision: &str) -> Option<&RolloutAttempt> {
         let Offering::Revisions(Revisions { update: Some(update), attempt, .. }) = &self.offering else { return None };
-        attempt.as_deref().filter(|_| update.hash().short() == revision)
+        if update.hash().short() == revision { attempt.as_deref() } else { None }
     }
 
     /// Returns whether members get an update that has neither been completed nor rolled back.

@@ -166,7 +166,7 @@ impl RevisionHash {
     /// Returns the first 10 hexadecimal digits. Printer columns, statuses and object names use this short form.
     #[must_use]
     pub fn short(&self) -> String {
-        self.to_string().chars().take(10).collect()
+        hex::encode(&self.0[..5])
     }
 }
 

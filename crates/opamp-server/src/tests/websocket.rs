@@ -381,3 +381,23 @@ async fn message_that_waits_behind_a_slow_reply_does_not_time_out() {
     assert_eq!(client.receive().await, Frame::Ping(vec![]));
     assert_eq!(client.message().await, "re: second");
 }
+
+#[tokio::test(start_paused = true)]
+async fn answers_are_read_before_a_push_but_cannot_delay_it_forever() {
+    for (answers, replies_before_push) in [(3, 3), (100, 64)] {
+        let mut harness = Harness::new(Limits::default());
+        let mut client = harness.open().await;
+        client.frame(0x82, b"\0report").await;
+        let AgentsCall::Received(connection, _) = harness.next().await else { panic!() };
+        connection.wake();
+        assert_eq!([client.message().await, client.message().await], ["re: report", "push"]);
+
+        client.write(&frame(0x82, b"\0refused").repeat(answers)).await;
+        connection.wake();
+        let mut replies = 0;
+        while client.message().await != "push" {
+            replies += 1;
+        }
+        assert_eq!(replies, replies_before_push);
+    }
+}

@@ -12,7 +12,10 @@ use opamp::{
     time::{Now, TokenBucket},
     violation::{Violation, ViolationCounter},
 };
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::{
+    task::yield_now,
+    time::{sleep, sleep_until, timeout},
+};
 use tokio_tungstenite::tungstenite::{self, Message, protocol::CloseFrame};
 
 use super::{
@@ -41,6 +44,10 @@ const REQUESTED_PING: &[u8] = b"alive?";
 /// Maximum length of a message that may be a heartbeat without changes.
 const HEARTBEAT_BYTES: usize = 125;
 
+/// How many messages a WebSocket reads before it pushes more. Answers come first, because they may stop a rollout. The
+/// limit keeps a client that never pauses from delaying its pushes forever.
+const READS_BEFORE_PUSH: u8 = 64;
+
 /// What a client holds once it may open a WebSocket.
 pub struct Admission {
     pub connection: Arc<Connection>,
@@ -63,6 +70,8 @@ struct WebSocket {
     /// The server waits for the answer to a ping that [`Connection::ping`] requested. The answer also applies to all
     /// requests in the meantime.
     awaits_pong: bool,
+    /// How often the task has read since it last handled the calls of other tasks.
+    reads_since_signal: u8,
 }
 
 /// Why a WebSocket ends.
@@ -97,6 +106,7 @@ pub fn spawn<S: Stream>(stream: S, early: Vec<u8>, admission: Admission, shared:
         violations: ViolationCounter::default(),
         unreported: Some(unreported),
         awaits_pong: false,
+        reads_since_signal: 0,
     });
     let message_limit = shared.limits.message_bytes.saturating_add(LONGEST_HEADER);
     let socket = Box::pin(Socket::new(stream, early.into(), message_limit, memory.account().empty()));
@@ -121,16 +131,18 @@ impl WebSocket {
             if deadline < timer.deadline() {
                 timer.as_mut().reset(deadline);
             }
-            // The socket comes last, so that a client that never pauses cannot delay the others.
+            let is_signal_urgent = self.reads_since_signal >= READS_BEFORE_PUSH || connection.close_reason().is_some();
+            // The socket comes late, so that a client that never pauses cannot delay its end.
             let event = tokio::select! {
                 biased;
-                () = connection.signalled() => Event::Signal,
+                () = connection.signalled(), if is_signal_urgent => Event::Signal,
                 () = &mut drain, if self.deadlines.drain.is_none() => {
                     self.deadlines.drain = Some(self.shared.drain.closing_time(now().instant));
                     continue;
                 }
                 () = &mut timer => Event::Deadline,
                 received = socket.receive(), if self.deadlines.pause.is_none() => Event::Received(received),
+                () = connection.signalled() => Event::Signal,
             };
             let has_timer_fired = matches!(event, Event::Deadline);
             // Boxed, because an idle WebSocket must not have the memory for this.
@@ -181,11 +193,16 @@ impl WebSocket {
 
     /// Handles the calls that other tasks have made on the [`Connection`].
     async fn handle_signals<S: Stream>(&mut self, socket: &mut Socket<S>) -> Result<(), Closure> {
+        self.reads_since_signal = 0;
         if self.connection.take_wake() {
             let pending = || self.shared.agents.pending_messages(&self.connection, now());
             let started = now().instant;
             let exchange = self.shared.turns.run(self.connection.share, pending).await;
             self.apply(exchange, socket).await?;
+            if self.connection.is_woken() {
+                // Other connections may have answers to read before this one pushes more.
+                yield_now().await;
+            }
             self.deadlines.excuse(now().instant - started);
         }
         if self.connection.take_ping() && !self.awaits_pong {
@@ -200,6 +217,7 @@ impl WebSocket {
 
     async fn receive<S: Stream>(&mut self, received: Received, socket: &mut Socket<S>) -> Result<(), Closure> {
         let now = now();
+        self.reads_since_signal = self.reads_since_signal.saturating_add(1);
         self.count(&received, socket, now);
         let Some(message) = received.message else { return Ok(()) };
         // A client that sends without waiting for the replies must take turns with the others.

@@ -23,6 +23,9 @@ pub fn package_set(
     attributes: &Attributes,
     credentials: Option<&Credentials>,
 ) -> Result<Option<PackageSet>, PackagesError> {
+    if packages.is_empty() {
+        return Ok(None);
+    }
     let (mut set, mut all_headers) = (BTreeMap::new(), Vec::new());
     for package in packages {
         let artifact = artifact_for(package, |key| attributes.get(key))?;
