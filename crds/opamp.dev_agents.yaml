@@ -812,6 +812,7 @@ spec:
                 - hash
                 type: object
             type: object
+            x-kubernetes-map-type: atomic
         required:
         - spec
         title: Agent

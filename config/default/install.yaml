@@ -2815,6 +2815,7 @@ spec:
                 - hash
                 type: object
             type: object
+            x-kubernetes-map-type: atomic
         required:
         - spec
         title: Agent

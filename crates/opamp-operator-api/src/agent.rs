@@ -143,7 +143,8 @@ pub struct Reoffer {
 /// The observed state of the agent. Only the operator writes it.
 #[derive(Clone, Debug, Default, Deserialize, KubeSchema, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[schemars(extend("default" = {"observedGeneration": -1}))]
+// Unless it is atomic, the API server records an owner for each field. That is a third of the object.
+#[schemars(extend("default" = {"observedGeneration": -1}, "x-kubernetes-map-type" = "atomic"))]
 pub struct AgentStatus {
     /// The `metadata.generation` that this status describes, or -1 if the
     /// operator has not written it yet.
