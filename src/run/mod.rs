@@ -142,7 +142,13 @@ impl Operator {
         }
         let lease = ReplicaLease::new(client.clone(), namespace, holder.clone()).with_address(address);
         background.push(OperatorTask::start("heartbeat", &failure, |stop| lease.run(stop)));
-        let election = OperatorTask::start("election", &failure, |stop| election.run(stop));
+        let agents = serving.agents.clone();
+        let election = OperatorTask::start("election", &failure, async |stop| {
+            // A long list can take a minute. Meanwhile, a replica that has it must be free to lead.
+            if stop.run_until_cancelled(async move { agents.synced().await }).await.is_some() {
+                election.run(stop).await;
+            }
+        });
         let controllers = OperatorTask::start_future("controllers", &failure, controllers::run(context, leading));
         let leader_tasks = [controllers, election];
         Ok(Self { settings, serving, server, certificate, readiness, failure, background, leader_tasks })
