@@ -11,7 +11,7 @@ use opamp_operator_api::{ObjectKey, rollout::RolloutPhase};
 use opamp_operator_core::{
     agent_facts::{AgentFacts, News},
     fleets::counters::{FleetMembers, group_by_fleet},
-    rollout::planner::may_roll_back,
+    rollout::planner::{fails_at_once, may_roll_back},
 };
 use opamp_server::work::off_runtime;
 use tokio::time::{Instant, sleep};
@@ -41,7 +41,7 @@ pub struct Members {
 struct FleetContents {
     members: FleetMembers,
     without_object: BTreeMap<ObjectKey, usize>,
-    refusals: BTreeMap<ObjectKey, usize>,
+    failing: BTreeMap<ObjectKey, usize>,
 }
 
 impl Members {
@@ -50,11 +50,9 @@ impl Members {
         let version = table.version();
         let content = table.content();
         let members = group_by_fleet(&content.agents);
-        let count = |members: &[Arc<AgentFacts>]| {
-            members.iter().filter(|agent| agent.is_connected() && agent.refuses()).count()
-        };
-        let refusals = members.iter().map(|(fleet, members)| (fleet.clone(), count(members))).collect();
-        let fleets = FleetContents { members, without_object: content.without_object, refusals };
+        let count = |members: &[Arc<AgentFacts>]| members.iter().filter(|it| fails_at_once(it, news.until)).count();
+        let failing = members.iter().map(|(fleet, members)| (fleet.clone(), count(members))).collect();
+        let fleets = FleetContents { members, without_object: content.without_object, failing };
         Self { fleets: Arc::new(fleets), version, news }
     }
 
@@ -72,9 +70,9 @@ impl Members {
         self.fleets.members.values().map(Vec::len).sum()
     }
 
-    /// Returns how many connected members of a fleet refuse their revision.
-    pub fn refusals(&self, fleet: &ObjectKey) -> usize {
-        self.fleets.refusals.get(fleet).copied().unwrap_or_default()
+    /// Returns how many connected members of a fleet refuse their revision, or keep crashing.
+    pub fn failing(&self, fleet: &ObjectKey) -> usize {
+        self.fleets.failing.get(fleet).copied().unwrap_or_default()
     }
 
     /// Returns whether the status of a fleet may differ between both.
@@ -125,7 +123,7 @@ fn update(context: &LeaderContext, read_at: &mut Instant) -> Vec<ObjectKey> {
     let mut changed = Vec::new();
     for fleet in fleets {
         let key = ObjectKey::of(&*fleet);
-        if may_roll_back(&fleet, members.refusals(&key)) {
+        if may_roll_back(&fleet, members.failing(&key), members.news.until) {
             urgent.insert(key.clone());
         }
         if members.differs_in(&previous, &key) {

@@ -95,7 +95,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let all = context.members.load_full();
     let members = all.of(key);
     // A plan for a large fleet takes long, so the leader makes none that it could not write.
-    if !may_roll_back(&fleet, all.refusals(key)) {
+    if !may_roll_back(&fleet, all.failing(key), all.news.until) {
         context.fleets.check_write_interval(key)?;
     }
     // An abort does not depend on the members, so it does not wait until their templates are rendered.

@@ -21,7 +21,7 @@ use opamp_operator_api::{
 use super::{
     history::{self, short},
     steps::{NextStep, next_step, substitute},
-    verdict::{StepCriteria, StepEvaluation, after, poll_deadline},
+    verdict::{StepCriteria, StepEvaluation, after, is_crash_loop, poll_deadline},
 };
 use crate::{
     agent_facts::{AgentFacts, Coverage, News},
@@ -82,13 +82,32 @@ pub fn advance(fleet: &AgentFleet, inputs: RolloutInputs<'_>, now: Timestamp) ->
     planner.finish(waiting)
 }
 
-/// Returns whether the next plan may take the update away from agents: a user has aborted the rollout, or more members
-/// refuse their revision than the status shows. Such a plan comes before all other work.
+/// Returns whether the next plan may take the update away from agents. Such a plan comes before all other work.
+/// `failing` is the number of members that [fail without a deadline](fails_at_once).
 #[must_use]
-pub fn may_roll_back(fleet: &AgentFleet, refusals: usize) -> bool {
-    let shown = fleet.status.as_ref().and_then(|status| status.agents.as_ref()).map_or(0, |agents| agents.failed);
-    let has_new_refusals = i64::try_from(refusals).is_ok_and(|refusals| refusals > shown);
-    is_aborted(fleet) || has_new_refusals && fleet.rollout_phase() == RolloutPhase::Progressing
+pub fn may_roll_back(fleet: &AgentFleet, failing: usize, now: Timestamp) -> bool {
+    if is_aborted(fleet) {
+        return true;
+    }
+    let Some(status) = &fleet.status else { return false };
+    let Some(rollout) = status.rollout.as_ref().filter(|it| it.phase == RolloutPhase::Progressing) else {
+        return false;
+    };
+    let shown = status.agents.as_ref().map_or(0, |agents| agents.failed);
+    if i64::try_from(failing).is_ok_and(|failing| failing > shown) {
+        return true;
+    }
+    // An agent that is unhealthy, gone or silent fails at its deadline, and none lies before this one.
+    let progress_deadline = duration::parse(&fleet.spec.rollout.progress_deadline).unwrap_or_default();
+    let is_late = rollout.step_started_at.as_ref().is_some_and(|start| after(start.0, progress_deadline) <= now);
+    is_late && rollout.agents.pending > 0
+}
+
+/// Returns whether a connected agent refuses its revision, or keeps crashing with it.
+#[must_use]
+pub fn fails_at_once(agent: &AgentFacts, now: Timestamp) -> bool {
+    let is_crashing = agent.revision.as_ref().is_some_and(|revision| is_crash_loop(revision, now));
+    agent.is_connected() && (agent.refuses() || is_crashing)
 }
 
 /// Returns whether a user has aborted the rollout, and it is not rolled back yet.

@@ -71,6 +71,10 @@ pub(super) fn after(start: Timestamp, period: Duration) -> Timestamp {
     start.checked_add(period).unwrap_or(Timestamp::MAX)
 }
 
+pub(super) fn is_crash_loop(revision: &RevisionFacts, now: Timestamp) -> bool {
+    revision.restarts >= CRASH_LOOP_RESTARTS && now.duration_since(revision.undisturbed_since) < RESTART_WINDOW
+}
+
 /// Returns how long the next poll of an agent may take, if the agent must prove with it that it is alive. An agent that
 /// polls looks connected until it has been silent for minutes. Without this proof in the first step, agents that the
 /// update has killed would pass all steps.
@@ -173,8 +177,7 @@ impl StepCriteria<'_> {
     fn refusal<'a>(&self, agent: &'a AgentFacts, revision: &RevisionFacts) -> Option<AgentVerdict<'a>> {
         let OfferProgress::Refused(refusal) = &agent.progress else {
             let crash_loop = AgentVerdict::Failed("CrashLoop", "the agent restarted twice within 10 minutes");
-            let is_recent = self.now.duration_since(revision.undisturbed_since) < RESTART_WINDOW;
-            return (is_recent && revision.restarts >= CRASH_LOOP_RESTARTS).then_some(crash_loop);
+            return is_crash_loop(revision, self.now).then_some(crash_loop);
         };
         let failed = AgentVerdict::Failed(&refusal.reason, &refusal.message);
         // The agent's replica offers again what failed in an earlier attempt.
@@ -195,7 +198,7 @@ impl StepCriteria<'_> {
         let since = changes.chain(session).fold(revision.undisturbed_since, Timestamp::max);
         let late = |since, why| self.once(since, self.progress_deadline, AgentVerdict::Failed(DEADLINE_EXCEEDED, why));
 
-        if let Some(left) = agent.connected.filter(|_| !agent.is_connected()) {
+        if let Some(left) = agent.connected.filter(|connected| !connected.is_true()) {
             let was_working = *progress == OfferProgress::Applied && !is_unhealthy;
             let last_poll = poll_deadline(agent, self.rollout).and(agent.session).map(|session| session.heard_at);
             let has_soaked = |soak: Duration| {

@@ -14,7 +14,7 @@ use serde_json::json;
 use super::simulation::SimulatedFleet;
 use crate::{
     agent_facts::{ConditionFacts, Coverage},
-    rollout::planner::may_roll_back,
+    rollout::planner::{fails_at_once, may_roll_back},
 };
 
 /// Returns a fleet whose first agent has just got the update, with a soak of 60 s, and the number of that agent.
@@ -122,13 +122,13 @@ fn agent_that_misses_three_polls_fails_the_first_step() {
 }
 
 #[test]
-fn only_a_pending_abort_or_a_new_refusal_is_urgent() {
+fn pending_abort_and_new_refusal_are_urgent() {
     let (mut fleet, _) = with_canary();
-    assert_eq!([0, 1].map(|refusals| may_roll_back(&fleet.fleet, refusals)), [false, true]);
+    assert_eq!([0, 1].map(|refusals| may_roll_back(&fleet.fleet, refusals, fleet.now)), [false, true]);
     fleet.command(RolloutVerb::Abort);
-    assert!(may_roll_back(&fleet.fleet, 0));
+    assert!(may_roll_back(&fleet.fleet, 0, fleet.now));
     fleet.run(5);
-    assert!(!may_roll_back(&fleet.fleet, 1));
+    assert!(!may_roll_back(&fleet.fleet, 1, fleet.now));
 }
 
 #[test]
@@ -159,4 +159,23 @@ fn no_step_passes_while_an_unheard_replica_may_hold_agents_without_an_object() {
     assert_eq!(fleet.plan().status.rollout.unwrap().step_number(), 1);
     fleet.coverage = Coverage::Complete;
     assert_eq!(fleet.plan().status.rollout.unwrap().step_number(), 2);
+}
+
+#[test]
+fn step_is_urgent_from_the_first_moment_at_which_an_agent_can_miss_its_deadline() {
+    let (fleet, _) = with_canary();
+    let started_at = fleet.rollout().step_started_at.as_ref().unwrap().0;
+    let is_urgent = |seconds| may_roll_back(&fleet.fleet, 0, started_at + SignedDuration::from_secs(seconds));
+    assert_eq!([29, 30].map(is_urgent), [false, true]);
+}
+
+#[test]
+fn second_restart_fails_without_a_deadline() {
+    let (mut fleet, canary) = with_canary();
+    let now = fleet.now;
+    let fails = [1, 2].map(|restarts| {
+        fleet.agent(canary).revision.as_mut().unwrap().restarts = restarts;
+        fails_at_once(fleet.agent(canary), now)
+    });
+    assert_eq!(fails, [false, true]);
 }
