@@ -20,6 +20,10 @@ pub struct Batch {
     pub is_cut_off: bool,
     #[serde(with = "shared_facts")]
     pub changed: Vec<Arc<AgentFacts>>,
+    /// Like `changed`, but without the attributes, which are those of the last batch with the agent. Otherwise a
+    /// message of a few bytes could make a replica send 32 kB, and delay the news of all other agents.
+    #[serde(with = "shared_facts")]
+    pub with_same_attributes: Vec<Arc<AgentFacts>>,
     /// The instance UIDs of the agents that the replica has forgotten.
     pub removed: Vec<[u8; 16]>,
 }
@@ -40,6 +44,8 @@ pub struct Receipt {
     /// What the previous replicas knew about the agents that have moved here during a rollout.
     #[serde(with = "shared_facts")]
     pub moved: Vec<Arc<AgentFacts>>,
+    /// The instance UIDs of agents whose attributes the leader lacks, and has memory for now.
+    pub wanted: Vec<[u8; 16]>,
 }
 
 /// Why a replica does not accept a batch. The sender must find the leader, and begin a listing.

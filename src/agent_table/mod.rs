@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | [`changed_agents`] | each replica | which agents the leader must hear of |
 //! | [`reporter`] | each replica | finds the leader, sends it a [`batch`] four times a second, and notices a lost contact |
+//! | [`sent_attributes`] | each replica | which attributes a batch can leave out |
 //! | [`parts`] | the leader | what each replica has said, and how fresh that is; no I/O |
 //! | [`snapshot`] | the leader | combines the parts with the Agent objects |
 //! | [`versions`] | the leader | which replica is right about an agent that several know |
@@ -15,6 +16,7 @@ pub mod batch;
 pub mod changed_agents;
 mod parts;
 pub mod reporter;
+mod sent_attributes;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -165,6 +167,11 @@ impl AgentTable {
             parts.snapshot()
         });
         snapshot.unwrap_or_default().content(&objects)
+    }
+
+    /// Returns whether this replica is the leader, so that the table has more than the objects.
+    pub fn is_leading(&self) -> bool {
+        self.parts.lock().is_some()
     }
 
     /// Returns whether a replica says that this agent is connected, whatever its object shows.

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
+    mem,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -34,6 +35,9 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 /// How long the agents of a replica that is gone stay in the table. A replica keeps a disconnected agent as long.
 const RETENTION: Duration = Duration::from_secs(600);
 
+/// How many agents a receipt asks to send again. Each of them may take the room for all others.
+const WANTED_PER_RECEIPT: usize = 16;
+
 /// The parts of all replicas.
 pub(super) struct ReplicaParts {
     parts: BTreeMap<HolderIdentity, Part>,
@@ -48,6 +52,9 @@ struct Part {
     agents: BTreeMap<InstanceUid, Arc<AgentFacts>>,
     /// The agents from before the current listing that it has not repeated yet. `None` after the listing.
     unlisted: Option<HashSet<InstanceUid>>,
+    /// The agents whose attributes did not fit into the memory, and their size in bytes. They are unknown, because
+    /// nobody can tell what the fleet offers to them.
+    without_attributes: BTreeMap<InstanceUid, usize>,
     sequence: u64,
     heard_at: Instant,
     /// The facts contain everything that has happened until then.
@@ -77,18 +84,19 @@ impl ReplicaParts {
 
     /// Adds the changes of a replica.
     pub fn receive(&mut self, batch: Batch, fleets: &FleetSnapshot, now: Now) -> Result<Receipt, BatchRefusal> {
-        let Batch { replica, sequence, listing, backlog, is_cut_off, changed, removed } = batch;
+        let Batch { replica, sequence, listing, backlog, is_cut_off, changed, with_same_attributes, removed } = batch;
         let known = self.parts.get(&replica);
         let is_delayed = known.is_some_and(|part| sequence <= part.sequence);
         let can_continue = known.is_some_and(|part| part.state != PartState::Gone);
-        if is_delayed || listing != Listing::Begins && !can_continue {
+        let is_known = |facts: &Arc<AgentFacts>| known.is_some_and(|part| part.agents.contains_key(&facts.uid));
+        if is_delayed || listing != Listing::Begins && !can_continue || !with_same_attributes.iter().all(is_known) {
             return Err(BatchRefusal::OutOfSequence);
         }
 
         // Without this part, `self.parts` has only the other replicas.
         let mut part = self.parts.remove(&replica).unwrap_or_else(|| Part::new(now));
         let state = if is_cut_off { PartState::Silent } else { PartState::Reporting };
-        let mut has_changed = !changed.is_empty() || !removed.is_empty() || part.state != state;
+        let mut has_changed = changed.len() + with_same_attributes.len() + removed.len() > 0 || part.state != state;
         if listing == Listing::Begins {
             part.begin_listing(fleets);
         }
@@ -101,7 +109,14 @@ impl ReplicaParts {
             self.payments.refund(&facts);
         }
         let mut receipt = Receipt::default();
+        for mut facts in with_same_attributes {
+            if let Some(previous) = part.agents.get(&facts.uid) {
+                Arc::make_mut(&mut facts).attributes = previous.attributes.clone();
+            }
+            receipt.moved.extend(self.insert(&mut part, facts, fleets));
+        }
         for facts in changed {
+            part.without_attributes.remove(&facts.uid);
             receipt.moved.extend(self.insert(&mut part, facts, fleets));
         }
         if listing == Listing::Complete
@@ -110,6 +125,7 @@ impl ReplicaParts {
             part.retain(&mut self.payments, |facts| !unlisted.contains(&facts.uid));
             has_changed = true;
         }
+        receipt.wanted = part.wanted_attributes(&self.payments.budget);
         self.parts.insert(replica, part);
         self.generation += u64::from(has_changed);
         Ok(receipt)
@@ -144,7 +160,12 @@ impl ReplicaParts {
         if let Some(received) = Arc::get_mut(&mut facts) {
             received.share_texts(&mut self.interner);
             let account = self.payments.budget.account(share_key(received));
-            received.limit_attributes(|| account.room());
+            if !received.may_keep_attributes(|| account.room()) {
+                part.without_attributes.insert(uid, mem::take(&mut received.attributes).memory_bytes());
+            }
+            if part.without_attributes.contains_key(&uid) && received.is_connected() {
+                received.is_unknown = true;
+            }
             // Each plan compares the attributes with those that it has rendered. Shared ones are equal at a glance.
             if let Some(previous) = previous.filter(|previous| previous.attributes == received.attributes) {
                 received.attributes = previous.attributes.clone();
@@ -249,6 +270,7 @@ impl Part {
         Self {
             agents: BTreeMap::new(),
             unlisted: None,
+            without_attributes: BTreeMap::new(),
             sequence: 0,
             heard_at: now.instant,
             news_until: now.wall,
@@ -258,6 +280,15 @@ impl Part {
 
     fn is_current(&self) -> bool {
         self.state == PartState::Reporting && self.unlisted.is_none()
+    }
+
+    /// Returns agents without attributes whose clients have room for them now.
+    fn wanted_attributes(&mut self, budget: &MemoryBudget) -> Vec<[u8; 16]> {
+        self.without_attributes.retain(|uid, _| self.agents.contains_key(uid));
+        let has_room =
+            |uid, bytes| self.agents.get(uid).is_some_and(|it| bytes <= budget.account(share_key(it)).room());
+        let wanted = self.without_attributes.iter().filter(|(uid, bytes)| has_room(*uid, **bytes));
+        wanted.take(WANTED_PER_RECEIPT).map(|(uid, _)| *uid.as_bytes()).collect()
     }
 
     /// Makes the agents unknown until the replica repeats them.
@@ -275,8 +306,9 @@ impl Part {
         let left = ConditionFacts::next(None, AgentReason::ConnectionClosed, self.news_until);
         for (uid, facts) in &mut self.agents {
             let is_listed = self.unlisted.as_ref().is_none_or(|unlisted| !unlisted.contains(uid));
+            let is_complete = is_listed && !self.without_attributes.contains_key(uid);
             match state {
-                PartState::Reporting if facts.is_unknown && is_listed => Arc::make_mut(facts).is_unknown = false,
+                PartState::Reporting if facts.is_unknown && is_complete => Arc::make_mut(facts).is_unknown = false,
                 PartState::Reporting => {}
                 PartState::Silent => mark_unknown(facts, fleets),
                 PartState::Gone => {

@@ -1,6 +1,7 @@
 //! Sends the facts of this replica's agents to the leader, and notices when the replica is cut off.
 
 use std::{
+    collections::HashSet,
     net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
@@ -27,6 +28,7 @@ use super::{
     AgentTable, ROUTE,
     batch::{Batch, Listing, Receipt},
     changed_agents::{Change, ChangedAgents, Priority},
+    sent_attributes::SentAttributes,
 };
 use crate::{kubernetes::leases::HolderIdentity, replicas::client::ReplicaClient};
 
@@ -91,13 +93,15 @@ struct Reporting<'a> {
     reporter: &'a Reporter,
     sequence: u64,
     confirmed_at: &'a Mutex<Instant>,
+    sent: SentAttributes,
 }
 
 impl Reporter {
     /// Reports until the future is dropped.
     pub async fn run(self) {
         let confirmed_at = Mutex::new(now().instant);
-        let reporting = Reporting { reporter: &self, sequence: 0, confirmed_at: &confirmed_at };
+        let reporting =
+            Reporting { reporter: &self, sequence: 0, confirmed_at: &confirmed_at, sent: SentAttributes::default() };
         tokio::join!(reporting.run(), self.follow_contact(&confirmed_at));
     }
 
@@ -136,7 +140,8 @@ impl Reporter {
 
     /// Returns `None` if the replica refuses the batch.
     async fn post(&self, address: SocketAddr, batch: &Batch) -> anyhow::Result<Option<Receipt>> {
-        let body = without_stalling(batch.changed.len() * size_of::<AgentFacts>(), || serde_json::to_vec(batch))?;
+        let agents = batch.changed.len() + batch.with_same_attributes.len();
+        let body = without_stalling(agents * size_of::<AgentFacts>(), || serde_json::to_vec(batch))?;
         let response = self.client.send(address, ROUTE, Request::post("/"), body.into()).await?;
         match response.status() {
             StatusCode::OK => {}
@@ -190,9 +195,10 @@ impl Reporting<'_> {
         let began_at = now().instant;
         *self.confirmed_at.lock() = began_at;
         changed.list(local.uids().into_iter().map(|uid| Change { uid, at: began_at }));
+        self.sent = SentAttributes::default();
         let mut listing = Listing::Continues;
         loop {
-            let (mut batch, changes, is_full) = self.next_batch();
+            let (mut batch, changes, is_full) = self.next_batch(leader);
             if !changed.is_listing() {
                 listing = Listing::Complete;
             }
@@ -201,6 +207,10 @@ impl Reporting<'_> {
                 Ok(receipt) => {
                     *self.confirmed_at.lock() = now().instant;
                     receipt.moved.iter().for_each(|earlier| local.continue_from(earlier));
+                    for uid in receipt.wanted.iter().filter_map(|uid| InstanceUid::from_wire(uid)) {
+                        self.sent.forget(uid);
+                        changed.mark(uid, Priority::Ordinary, now().instant);
+                    }
                 }
                 Err(SendError::Refused) => return,
                 Err(SendError::Unreachable(error)) => {
@@ -208,6 +218,7 @@ impl Reporting<'_> {
                     if self.is_lost(leader) {
                         return;
                     }
+                    changes.iter().for_each(|change| self.sent.forget(change.uid));
                     changed.list(changes);
                     sleep(BATCH_INTERVAL).await;
                     continue;
@@ -227,28 +238,45 @@ impl Reporting<'_> {
         let table = &self.reporter.table;
         let now = now().instant;
         let is_alive = table.replicas.lock().is_alive(holder, now);
-        let is_leading_here = table.parts.lock().is_some();
-        !is_alive || is_leading_here || now.saturating_duration_since(*self.confirmed_at.lock()) >= CONTACT_LIMIT
+        !is_alive || table.is_leading() || now.saturating_duration_since(*self.confirmed_at.lock()) >= CONTACT_LIMIT
     }
 
     /// Returns the next batch, the changes in it, and whether more are due.
-    fn next_batch(&mut self) -> (Batch, Vec<Change>, bool) {
+    fn next_batch(&mut self, leader: &Leader) -> (Batch, Vec<Change>, bool) {
         let Reporter { local, changed, .. } = self.reporter;
         let now = now().instant;
         let mut batch = self.empty_batch(Listing::Continues);
         let mut changes = Vec::new();
+        let (mut included, mut repeated) = (HashSet::new(), Vec::new());
         let mut bytes = 0;
         while bytes < BATCH_BYTES {
             let preferred = if bytes < BATCH_BYTES / 2 { Priority::Problem } else { Priority::Ordinary };
             let Some(change) = changed.take(preferred, now) else { break };
             changes.push(change);
-            if let Some(facts) = local.facts(change.uid) {
-                bytes += facts.memory_bytes() + facts.attributes.memory_bytes();
-                batch.changed.push(facts);
-            } else {
-                bytes += REMOVAL_BYTES;
-                batch.removed.push(*change.uid.as_bytes());
+            // An agent can wait in several queues. The leader reads the lists of a batch in its own order.
+            if !included.insert(change.uid) {
+                repeated.push(change);
+                continue;
             }
+            let Some(facts) = local.facts(change.uid) else {
+                bytes += REMOVAL_BYTES;
+                self.sent.forget(change.uid);
+                batch.removed.push(*change.uid.as_bytes());
+                continue;
+            };
+            bytes += facts.memory_bytes();
+            if *leader == Leader::This {
+                // The table shares the facts with the bridge.
+                batch.changed.push(facts);
+            } else if let Some(rest) = self.sent.without_known(&facts) {
+                batch.with_same_attributes.push(Arc::new(rest));
+            } else {
+                bytes += facts.attributes.memory_bytes();
+                batch.changed.push(facts);
+            }
+        }
+        for change in repeated {
+            changed.mark(change.uid, Priority::Problem, change.at);
         }
         batch.backlog = changed.oldest().map_or(Duration::ZERO, |oldest| now.saturating_duration_since(oldest));
         (batch, changes, bytes >= BATCH_BYTES)
@@ -263,6 +291,7 @@ impl Reporting<'_> {
             backlog: Duration::ZERO,
             is_cut_off: self.reporter.table.fleets.contact() == Contact::CutOff,
             changed: Vec::new(),
+            with_same_attributes: Vec::new(),
             removed: Vec::new(),
         }
     }

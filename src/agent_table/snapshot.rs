@@ -78,7 +78,7 @@ impl Snapshot {
 
         // The replica that writes an object knows at least as much as the object shows.
         let has_writer_reported = sources.any(|source| source.has_written(object));
-        let recorded = Some(&object.facts).filter(|_| !has_writer_reported);
+        let recorded = if has_writer_reported { None } else { Some(&object.facts) };
         let chosen = latest(recorded.into_iter().chain(reported))?;
         if is_reassigned(chosen, &object.facts) {
             return Some(Arc::clone(&object.facts));

@@ -23,6 +23,7 @@ use super::{
     batch::{Batch, BatchRefusal, Listing, Receipt},
     changed_agents::{Change, ChangedAgents, Priority},
     parts::ReplicaParts,
+    sent_attributes::SentAttributes,
 };
 use crate::kubernetes::leases::{HolderIdentity, KnownReplica};
 
@@ -91,6 +92,7 @@ impl Leader {
             backlog: Duration::ZERO,
             is_cut_off: false,
             changed,
+            with_same_attributes: Vec::new(),
             removed: Vec::new(),
         }
     }
@@ -159,6 +161,12 @@ impl Leader {
 
 fn polling(mut agent: AgentFacts) -> AgentFacts {
     agent.session.as_mut().unwrap().poll_interval = Some(Duration::from_secs(30));
+    agent
+}
+
+/// Gives an agent 32 kB of attributes.
+fn large(mut agent: AgentFacts) -> AgentFacts {
+    agent.attributes.identifying = (0..64).map(|key| (format!("{key:0256}"), "v".repeat(256))).collect();
     agent
 }
 
@@ -303,12 +311,7 @@ fn client_of_another_namespace_cannot_hide_an_agent() {
 #[test]
 fn clients_pay_for_the_table_until_their_agents_are_removed() {
     let mut leader = Leader::listed();
-    let large = |number| {
-        let mut agent = leader.agent(number);
-        agent.attributes.identifying = (0..64).map(|key| (format!("{key:0256}"), "v".repeat(256))).collect();
-        agent
-    };
-    let agents: Vec<_> = (0..100).map(large).collect();
+    let agents: Vec<_> = (0..100).map(|number| large(leader.agent(number))).collect();
     let removed = agents.iter().map(|agent| *agent.uid.as_bytes()).collect();
     leader.report("a", agents);
     assert_eq!(leader.agents().len(), 100, "no agent is dropped");
@@ -365,4 +368,40 @@ fn agent_that_moves_is_not_new() {
         leader.report("b", [AgentFacts { joined, ..leader.agent(1) }]);
         assert_eq!(leader.agents()[0].joined, Some(START));
     }
+}
+
+#[test]
+fn attributes_travel_only_when_they_change() {
+    let (mut leader, mut sent) = (Leader::listed(), SentAttributes::default());
+    let agent = large(leader.agent(1));
+    assert_eq!(sent.without_known(&agent), None);
+    leader.report("a", [agent.clone()]);
+
+    let left = leader.ended(agent, AgentReason::ConnectionClosed);
+    let rest = Arc::new(sent.without_known(&left).unwrap());
+    assert!(serde_json::to_vec(&*rest).unwrap().len() < 2_000);
+    let mut refusal = |replica| {
+        let batch = leader.batch(replica, Listing::Complete, []);
+        leader.receive(Batch { with_same_attributes: vec![Arc::clone(&rest)], ..batch }).err()
+    };
+    assert_eq!([refusal("a"), refusal("b")], [None, Some(BatchRefusal::OutOfSequence)]);
+    assert_eq!(leader.agents(), [Arc::new(left)]);
+    assert_eq!(sent.without_known(&leader.agent(1)), None, "other attributes");
+}
+
+#[test]
+fn agent_whose_attributes_do_not_fit_is_unknown_until_they_do() {
+    let mut leader = Leader::listed();
+    let others: Vec<_> = (1..100).map(|number| large(leader.agent(number))).collect();
+    let removed = others.iter().map(|agent| *agent.uid.as_bytes()).collect();
+    let last = large(leader.agent(100));
+    assert!(leader.report("a", others.into_iter().chain([last.clone()])).wanted.is_empty());
+    assert_eq!(leader.states()[99], "unknown");
+    leader.wait(4).review();
+
+    let batch = Batch { removed, ..leader.batch("a", Listing::Complete, []) };
+    assert_eq!(leader.receive(batch).unwrap().wanted, [*last.uid.as_bytes()]);
+    assert_eq!(leader.states(), ["unknown"], "the end of a silence does not bring the attributes back");
+    assert!(leader.report("a", [last]).wanted.is_empty());
+    assert_eq!(leader.states(), ["connected"]);
 }

@@ -14,6 +14,7 @@ use kube::{Resource, runtime::watcher::Event};
 use opamp::{
     InstanceUid,
     memory::{MemoryBudget, Reservation},
+    reports::Attributes,
     shares::ShareKey,
 };
 use opamp_operator_api::identity::Identity;
@@ -316,7 +317,9 @@ fn share_key(agent: &AgentSummary) -> ShareKey {
 /// were granted, and also from other replicas, so they would otherwise use up the memory of all other clients.
 fn within_share(mut agent: AgentSummary, budget: &MemoryBudget) -> AgentSummary {
     let account = budget.account(share_key(&agent));
-    Arc::make_mut(&mut agent.facts).limit_attributes(|| account.room());
+    if !agent.facts.may_keep_attributes(|| account.room()) {
+        Arc::make_mut(&mut agent.facts).attributes = Attributes::default();
+    }
     agent
 }
 

@@ -105,8 +105,9 @@ readiness_reasons! {
         /// have lost their connection within the last 10 minutes.
         WaitingForAgents is Reconciling => "Wait for the agents. If they will not return, promote the revision with the command in the message.",
         /// The leader has no news from a replica that serves members of the
-        /// fleet. A step that includes one of them waits.
-        AgentsUnknown is Unknown => "Wait; the agents of a replica that has failed connect to another one. If it lasts, check that the replicas can reach each other.",
+        /// fleet, or no memory for their attributes. A step that includes one
+        /// of them waits.
+        AgentsUnknown is Unknown => "Wait; the agents of a replica that has failed connect to another one. If it lasts, check that the replicas can reach each other, and that the leader has enough memory.",
         /// A change waits because `spec.rollout.paused` is true.
         Paused is NotReady => "Set `spec.rollout.paused` to false.",
         /// A change waits until the time in the annotation

@@ -44,7 +44,8 @@ pub struct AgentFacts {
     pub client_key: Option<Arc<str>>,
     /// When the operator first saw the agent, in whole seconds.
     pub joined: Option<Timestamp>,
-    /// Whether the agent's replica is silent. The other fields are then the last news. Only the leader sets this.
+    /// Whether the agent's replica is silent, or the leader has no memory for its attributes. The other fields are then
+    /// the last news. Only the leader sets this.
     #[serde(skip)]
     pub is_unknown: bool,
     /// Whether the agent waits for a user's approval.
@@ -286,13 +287,11 @@ impl AgentFacts {
         FIXED_BYTES + texts.into_iter().flatten().map(|text| BYTES_PER_TEXT + text.len()).sum::<usize>()
     }
 
-    /// Drops unusually large attributes, unless they fit into `room` bytes. The operator cannot refuse the facts of an
-    /// agent that another replica has accepted, but they must not use up the memory of all other clients.
-    pub fn limit_attributes(&mut self, room: impl FnOnce() -> usize) {
+    /// Returns whether the attributes are of the usual size, or fit into `room` bytes. The operator cannot refuse the
+    /// facts of an agent that another replica has accepted, but they must not use up the memory of all other clients.
+    pub fn may_keep_attributes(&self, room: impl FnOnce() -> usize) -> bool {
         const USUAL_BYTES: usize = 3 << 10;
         let bytes = self.attributes.memory_bytes();
-        if bytes > USUAL_BYTES && bytes > room() {
-            self.attributes = Attributes::default();
-        }
+        bytes <= USUAL_BYTES || bytes <= room()
     }
 }
