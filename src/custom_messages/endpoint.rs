@@ -187,7 +187,10 @@ impl MessageEndpoint {
 
         let mut addresses = vec![None];
         for replica in self.replicas.lock().replicas(now().instant) {
-            let Some(address) = replica.address.filter(|_| replica.holder != self.holder) else { continue };
+            if replica.holder == self.holder {
+                continue;
+            }
+            let Some(address) = replica.address else { continue };
             if is_named(&replica.holder) {
                 addresses.insert(0, Some(address));
             } else if replica.is_alive {

@@ -166,10 +166,12 @@ fn pod(view: &AgentView, previous: Option<&AgentFacts>) -> Option<Box<str>> {
 #[must_use]
 pub fn inherited_reports(status: &AgentStatus, record: &AgentRecord) -> Option<Arc<AgentStatus>> {
     let is_missing = |kind: OfferKind| record.offers[kind].report.is_none();
-    let config = status.remote_config.as_ref().filter(|config| config.last_reported.is_some());
-    let config = config.filter(|_| is_missing(OfferKind::RemoteConfig));
-    let settings = status.connection_settings.as_ref().filter(|settings| settings.last_reported.is_some());
-    let settings = settings.filter(|_| is_missing(OfferKind::ConnectionSettings));
+    let is_needed = |kind, last_reported: Option<&String>| last_reported.is_some() && is_missing(kind);
+    let config = status.remote_config.as_ref();
+    let config = config.filter(|config| is_needed(OfferKind::RemoteConfig, config.last_reported.as_ref()));
+    let settings = status.connection_settings.as_ref();
+    let settings =
+        settings.filter(|settings| is_needed(OfferKind::ConnectionSettings, settings.last_reported.as_ref()));
     if config.is_none() && settings.is_none() {
         return None;
     }

@@ -93,7 +93,10 @@ impl ReplicaLiveness {
     pub fn replicas(&self, now: Instant) -> Vec<KnownReplica> {
         let known = |lease: &ObservedLease| {
             let silence = self.silence(lease, now);
-            let holder = lease.holder.clone().filter(|_| silence < LEASE_DURATION + GONE_AFTER)?;
+            if silence >= LEASE_DURATION + GONE_AFTER {
+                return None;
+            }
+            let holder = lease.holder.clone()?;
             Some(KnownReplica { holder, address: lease.address, is_alive: silence < LEASE_DURATION })
         };
         self.leases.iter().filter_map(|(_, lease)| known(lease)).collect()

@@ -41,7 +41,7 @@ impl AgentFacts {
         Self {
             uid,
             namespace: namespace.into(),
-            fleet: status.fleet.as_deref().filter(|_| !is_unmatched).map(Into::into),
+            fleet: if is_unmatched { None } else { status.fleet.as_deref().map(Into::into) },
             client_key: connection.and_then(client_key).map(Into::into),
             joined,
             is_unknown: false,

@@ -56,7 +56,8 @@ fn error_of_failure(status: &AgentRemoteConfig) -> Option<&str> {
 
 fn read_report(status: &AgentStatus) -> Option<OfferReport> {
     let reported = status.remote_config.as_ref()?;
-    let error = error_of_failure(reported).filter(|_| reported.error.is_empty()).unwrap_or(&reported.error);
+    let error =
+        if reported.error.is_empty() { error_of_failure(reported).unwrap_or_default() } else { &reported.error };
     Some(OfferReport {
         hash: hex::decode(reported.last_reported.as_deref().unwrap_or_default()).ok()?,
         state: reported.status.as_deref().and_then(parse_state).unwrap_or(OfferState::Unset),
