@@ -18,6 +18,7 @@ pub(super) async fn start(settings: &OperatorSettings, serving: &ServingParts) -
         feed: OverviewFeed::default(),
         fleet_cache: Arc::clone(&serving.fleet_cache),
         objects: serving.agents.clone(),
+        table: Arc::clone(&serving.table),
         leader: serving.leader.subscribe(),
         replicas: serving.replica_client.clone(),
         client: settings.client.clone(),

@@ -20,6 +20,8 @@ use http_body_util::BodyExt as _;
 use kube::{Api, Client};
 use maud::html;
 use opamp_operator_api::agent::Agent;
+use opamp_operator_core::agent_facts::{AgentFacts, TableEntry, WITHOUT_OBJECT_PATH};
+use opamp_server::work::off_runtime;
 use serde_json::json;
 use tokio::{sync::watch, time::timeout};
 
@@ -32,7 +34,7 @@ use super::{
     timeline,
 };
 use crate::{
-    agent_table::reporter::Leader,
+    agent_table::{AgentTable, reporter::Leader},
     agents::cache::AgentCache,
     fleet_cache::FleetCache,
     kubernetes::{ApiRequests, RequestError, WatchAges},
@@ -58,6 +60,7 @@ pub struct UiServer {
     pub feed: OverviewFeed,
     pub fleet_cache: Arc<FleetCache>,
     pub objects: AgentCache,
+    pub table: Arc<AgentTable>,
     /// The replica that has the table of agents.
     pub leader: watch::Receiver<Option<Leader>>,
     pub replicas: ReplicaClient,
@@ -117,7 +120,11 @@ impl<S: Sync> FromRequestParts<S> for ViewerSelection {
 
 /// Returns the routes that read the table of agents.
 fn table_routes() -> Router<Arc<UiServer>> {
-    Router::new().route("/events", get(events)).route("/cell", get(cell)).route("/agent", get(agent))
+    Router::new()
+        .route("/events", get(events))
+        .route("/cell", get(cell))
+        .route("/agent", get(agent))
+        .route(WITHOUT_OBJECT_PATH, get(without_object))
 }
 
 /// Passes a request on to the leader. Without one, this replica answers, and shows connected agents as unknown.
@@ -205,6 +212,23 @@ async fn agent(State(server): State<Arc<UiServer>>, selection: ViewerSelection) 
         Err(error) => html! { p { "Cannot read the Agent: " (error) " " button #reload { "try again" } } },
     };
     Html(markup.0)
+}
+
+/// Sends the facts of the agents without an object to the plugin, as one line of JSON each.
+async fn without_object(State(server): State<Arc<UiServer>>) -> Response {
+    if !server.table.is_leading() {
+        return (StatusCode::SERVICE_UNAVAILABLE, "no replica leads; try again\n").into_response();
+    }
+    let lacks_object = |agent: &Arc<AgentFacts>| {
+        server.objects.get(&agent.uid).iter().all(|object| object.namespace != agent.namespace)
+    };
+    let agents: Vec<_> = off_runtime(|| server.table.content().agents.into_iter().filter(lacks_object).collect());
+    // All lines together can have 100 MB.
+    let lines = stream::iter(agents).map(|agent| {
+        let entry = TableEntry { facts: AgentFacts::clone(&agent), is_unknown: agent.is_unknown };
+        serde_json::to_string(&entry).map(|line| line + "\n")
+    });
+    Body::from_stream(lines).into_response()
 }
 
 /// Checks the host against DNS rebinding, and the origin against requests of other sites. The port can be any.

@@ -261,6 +261,7 @@ async fn only_opening_an_agent_reads_from_the_api_server() {
         feed: OverviewFeed::default(),
         fleet_cache: FleetCache::fixed(Vec::new(), Policy::default()),
         objects: AgentCache::with_agents([applied(1)]),
+        table: table(&AgentCache::with_agents([applied(1)])),
         leader: leader.subscribe(),
         replicas: ReplicaClient::new(&ReplicaCertificate::default()).unwrap(),
         client: api_server.client(),

@@ -50,6 +50,7 @@ func TestLifeCycle(t *testing.T) {
 	step("the collector survives uninstall and install", reinstall)
 	step("the Agent, its container and the CA are the same", func(t *testing.T) { prints(t, identity, before) })
 	step("the Agent of a deleted pod is removed", deletePod)
+	step("the plugin sees agents without an object", pluginReadsTheTable)
 }
 
 // commands returns the lines of all `sh` blocks in a section of a page.
@@ -272,4 +273,16 @@ func reinstall(t *testing.T) {
 	run(t, commands(t, "docs/install.md", "Install with Helm")[0])
 	collectorIsServed(t)
 	follow(t, "docs/tasks/change-break-undo.md", "Change it")
+}
+
+func pluginReadsTheTable(t *testing.T) {
+	run(t, "helm upgrade opamp-operator "+chart+" -n opamp-system --set config.max-agents=1 --wait")
+	run(t, "kubectl delete --raw /apis/opamp.dev/v1alpha1/namespaces/telemetry/agents > /dev/null")
+	waitFor(t, "kubectl create -f "+testdata+"agents.yaml", "created")
+	const counts = "kubectl -n telemetry get fleet load -o jsonpath='{.status.agents.connected} {.status.agents.withoutObject}'"
+	waitFor(t, counts, "^300 [1-9]")
+	waitFor(t, "kubectl opamp explain agent host-299", `(?s)Object:? +none.*Fleet:? +load.*Connected +True`)
+	waitFor(t, "kubectl opamp plan -f "+testdata+"load-change.yaml", "300 agents get a new configuration")
+	fails(t, "kubectl opamp explain agent host-299 --operator-namespace default", "only the leader knows")
+	run(t, "kubectl delete --wait=false -f "+testdata+"agents.yaml")
 }

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 
 use crate::{
     listing::{Item, Listing},
+    table::{lacks_objects, members_without_object},
     terminal::note,
 };
 
@@ -40,6 +41,9 @@ pub(crate) struct ClusterArguments {
     /// Use all namespaces, and fail if that is not permitted.
     #[arg(short = 'A', long, global = true)]
     all_namespaces: bool,
+    /// The namespace of the operator, for the page and for agents without an object.
+    #[arg(long, global = true, value_name = "NAMESPACE", default_value = "opamp-system")]
+    operator_namespace: String,
     /// The kubeconfig context.
     #[arg(long, global = true)]
     context: Option<String>,
@@ -145,7 +149,7 @@ impl<'a> Cluster<'a> {
 
     /// Returns the API for the namespace of the operator. It does not search, because any pod can have its labels.
     pub fn of_operator<K: NamespacedKind>(&self) -> Api<K> {
-        Api::namespaced(self.client.clone(), self.arguments.namespace.as_deref().unwrap_or("opamp-system"))
+        Api::namespaced(self.client.clone(), &self.arguments.operator_namespace)
     }
 
     /// Returns the flags that select this cluster, even after the user has switched the context.
@@ -161,14 +165,29 @@ impl<'a> Cluster<'a> {
         only(name, list(&self.readable().await?, &format!("metadata.name={name}")).await?)
     }
 
-    /// Finds an agent by its instance UID or its `host.name`.
+    /// Finds an agent by its instance UID or its `host.name`. Asks the leader if it has no object.
     pub async fn find_agent(&self, name: &str) -> Result<Agent> {
         let api = self.readable().await?;
-        if InstanceUid::from_name(name).is_some() {
-            return only(name, list(&api, &format!("metadata.name={name}")).await?);
+        let is_uid = InstanceUid::from_name(name).is_some();
+        let is_named = |agent: &Agent| {
+            if is_uid { agent.name_any() == name } else { attributes(agent).get("host.name") == Some(name) }
+        };
+        let mut agents = list(&api, &if is_uid { format!("metadata.name={name}") } else { String::new() }).await?;
+        agents.retain(is_named);
+        if !agents.is_empty() {
+            return only(name, agents);
         }
-        let mut agents = list(&api, "").await?;
-        agents.retain(|agent| attributes(agent).get("host.name") == Some(name));
+
+        let client = self.client.clone();
+        let fleets = api.namespace().map_or_else(|| Api::all(self.client.clone()), |it| Api::namespaced(client, it));
+        let fleets = list(&fleets, "").await?;
+        let incomplete: Vec<_> = fleets.iter().filter(|fleet| lacks_objects(fleet)).collect();
+        if !incomplete.is_empty() {
+            let found = members_without_object(&incomplete, self).await;
+            agents =
+                found.with_context(|| format!("{name} has no Agent object, and only the leader knows the others"))?;
+            agents.retain(is_named);
+        }
         only(name, agents)
     }
 }

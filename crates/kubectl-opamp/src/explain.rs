@@ -42,6 +42,9 @@ pub(crate) fn render(agent: &Agent, fleets: &[AgentFleet]) -> Page {
         ["service.name", "service.version", "host.name"].map(|key| attributes.get(key).unwrap_or("?"));
     page.styled(BOLD, format!("{}  {service} {version} on {host}", agent.name_any()));
     page.field("Namespace", agent.namespace().unwrap_or_default());
+    if agent.uid().is_none() {
+        page.field("Object", "none, because of the operator's --max-agents; this is what the leader knows");
+    }
     if let Some(connection) = &status.connection {
         page.field("Identity", format!("{} from {}", connection.identity, connection.remote_address));
     }

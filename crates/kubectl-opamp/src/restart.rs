@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::{
     cluster::{Cluster, get, list},
-    status::members_without_object,
+    status::omitted_members,
     terminal::{count, note, say},
 };
 
@@ -37,7 +37,7 @@ pub(crate) async fn run(arguments: &RestartArguments, cluster: &Cluster<'_>) -> 
     let (api, mut agents) = (cluster.writable::<Agent>()?, Vec::new());
     let mut period = arguments.spread_over.as_deref();
     if let Some(fleet) = &arguments.fleet {
-        if let Some(warning) = members_without_object(&get(&cluster.writable::<AgentFleet>()?, fleet).await?) {
+        if let Some(warning) = omitted_members(&get(&cluster.writable::<AgentFleet>()?, fleet).await?) {
             note(&warning);
         }
         agents = list(&api, &format!("status.fleet={fleet}")).await?;

@@ -201,7 +201,7 @@ pub(crate) fn failures(status: &AgentFleetStatus) -> impl Iterator<Item = String
 }
 
 /// Returns a warning for commands that read or write the Agent objects of a fleet, if some members have none.
-pub(crate) fn members_without_object(fleet: &AgentFleet) -> Option<String> {
+pub(crate) fn omitted_members(fleet: &AgentFleet) -> Option<String> {
     let counts = fleet.status.as_ref()?.agents.as_ref()?;
     let (missing, matched, name) = (counts.without_object?, counts.matched, fleet.name_any());
     Some(format!(

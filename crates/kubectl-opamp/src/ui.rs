@@ -1,23 +1,18 @@
 //! `ui`: forwards the port of the live page with kubectl, and opens the page.
 
-use std::{
-    net::{Ipv4Addr, TcpListener},
-    process::{ExitCode, Stdio},
-    time::Duration,
-};
+use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Context as _, Result};
-use k8s_openapi::api::core::v1::Pod;
-use kube::{Api, ResourceExt as _, api::ListParams};
 use tokio::{
-    io::{self, AsyncReadExt as _},
-    process::{Child, Command},
+    io,
+    process::Command,
     signal::unix::{SignalKind, signal},
     time::sleep,
 };
 
 use crate::{
     cluster::Cluster,
+    forwarding::{forward, free_port},
     terminal::{note, report, say},
 };
 
@@ -45,8 +40,7 @@ pub(crate) async fn run(arguments: &UiArguments, cluster: &Cluster<'_>) -> Resul
 }
 
 async fn serve(arguments: &UiArguments, cluster: &Cluster<'_>) -> Result<()> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, arguments.port.unwrap_or(0)));
-    let port = listener.context("cannot listen on the port; choose another --port")?.local_addr()?.port();
+    let port = free_port(arguments.port).context("cannot listen on the port; choose another --port")?;
     let (pods, flags) = (cluster.of_operator(), cluster.flags());
     let mut forwarding = Ok(forward(&pods, port, &flags).await?);
     let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(&flags).finish();
@@ -67,57 +61,5 @@ async fn serve(arguments: &UiArguments, cluster: &Cluster<'_>) -> Result<()> {
         }
         sleep(RETRY_DELAY).await;
         forwarding = forward(&pods, port, &flags).await;
-    }
-}
-
-/// Starts kubectl, and waits until it listens.
-async fn forward(pods: &Api<Pod>, port: u16, flags: &[(&str, String)]) -> Result<Child> {
-    let namespace = pods.namespace().unwrap_or_default();
-    let replicas = pods.list(&ListParams::default().labels("app.kubernetes.io/name=opamp-operator")).await?;
-    let (pod, remote) = choose(&replicas.items).with_context(|| format!("cannot open the page in {namespace}"))?;
-    let mut kubectl = Command::new("kubectl");
-    kubectl.args(flags.iter().map(|(name, value)| format!("--{name}={value}")));
-    kubectl.args(["port-forward", "--address=127.0.0.1", "-n", namespace, &pod, &format!("{port}:{remote}")]);
-    let mut child = kubectl.stdout(Stdio::piped()).kill_on_drop(true).spawn().context("cannot run kubectl")?;
-    let first_output = child.stdout.as_mut().context("kubectl has no output")?.read_u8().await.ok();
-    first_output.with_context(|| {
-        format!("cannot forward the port; you need create on pods/portforward in {namespace}, and list on agents")
-    })?;
-    Ok(child)
-}
-
-/// Returns a replica that serves the page, and its port.
-fn choose(replicas: &[Pod]) -> Result<(String, &str)> {
-    let is_ready = |pod: &&Pod| {
-        let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        pod.metadata.deletion_timestamp.is_none() && conditions.any(|it| it.type_ == "Ready" && it.status == "True")
-    };
-    let mut ready = replicas.iter().filter(is_ready).peekable();
-    ready.peek().context("no pod of the operator is ready; if it runs in another namespace, add -n")?;
-    let serving = ready.find_map(|pod| {
-        let mut arguments = pod.spec.as_ref()?.containers.iter().flat_map(|container| container.args.iter().flatten());
-        Some((pod.name_any(), arguments.find_map(|argument| argument.strip_prefix("--ui-port="))?))
-    });
-    serving.context("the page is turned off; set the chart value ui.enabled to true")
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn pod(name: &str, ready: &str, argument: &str) -> Pod {
-        let pod = json!({"metadata": {"name": name}, "spec": {"containers": [{"name": "operator", "args": [argument]}]},
-            "status": {"conditions": [{"type": "Ready", "status": ready}]}});
-        serde_json::from_value(pod).unwrap()
-    }
-
-    #[test]
-    fn chooses_a_ready_replica_with_the_page_or_says_what_is_missing() {
-        let pods = [pod("a", "False", "--ui-port=1"), pod("b", "True", "run"), pod("c", "True", "--ui-port=3")];
-        assert!(choose(&pods[..1]).unwrap_err().to_string().contains("add -n"));
-        assert!(choose(&pods[..2]).unwrap_err().to_string().contains("ui.enabled"));
-        assert_eq!(choose(&pods).unwrap(), ("c".into(), "3"));
     }
 }

@@ -13,6 +13,7 @@ spec:
     - -ca=/ca/ca.crt
     - "-header=Authorization: Bearer token-of-the-load-fleet"
     - -count=300
+    - -non-identifying=host.name=host-{index}
     - -start-rate=100
     - -custom=io.opentelemetry.pause
     - -events

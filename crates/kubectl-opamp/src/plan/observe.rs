@@ -9,6 +9,7 @@ use kube::{
     api::{ApiResource, DynamicObject},
 };
 use opamp_operator_api::{
+    ObjectKey,
     agent::{Agent, COMPONENTS_CONFIG_MAP},
     agent_fleet::AgentFleet,
     crds,
@@ -24,7 +25,8 @@ use super::overlay::{StoredNamespace, is_source};
 use crate::{
     cluster::{Cluster, get_opt, list, list_with_skipped},
     diff::load,
-    status::members_without_object,
+    status::omitted_members,
+    table::{lacks_objects, members_without_object},
     validate::manifest::Manifest,
 };
 
@@ -94,16 +96,41 @@ pub(super) async fn agents(change: &mut ClusterChange, cluster: &Cluster<'_>, no
             );
         }
     }
-    notes.extend(change.fleets.iter().filter_map(|edit| members_without_object(edit.before.as_ref()?)));
+
     for api in apis {
         change.agents.extend(list(&api, "").await?);
     }
+    add_members_without_object(change, cluster, notes).await;
     for namespace in change.agents.iter().filter_map(Agent::namespace).collect::<BTreeSet<_>>() {
         let api = Api::<ConfigMap>::namespaced(cluster.client.clone(), &namespace);
         let found = permitted(get_opt(&api, COMPONENTS_CONFIG_MAP).await)?.flatten();
         change.components.insert(namespace, found.and_then(|object| object.data).unwrap_or_default());
     }
     Ok(())
+}
+
+async fn add_members_without_object(change: &mut ClusterChange, cluster: &Cluster<'_>, notes: &mut Vec<String>) {
+    let existing = change.fleets.iter().filter_map(|edit| edit.before.as_ref());
+    let incomplete: Vec<_> = existing.filter(|fleet| lacks_objects(fleet)).collect();
+    if incomplete.is_empty() {
+        return;
+    }
+    match members_without_object(&incomplete, cluster).await {
+        Ok(mut agents) => {
+            // An agent may have got its object in between.
+            let listed: BTreeSet<_> = change.agents.iter().map(ObjectKey::of).collect();
+            agents.retain(|agent| !listed.contains(&ObjectKey::of(agent)));
+            if change.fleets.iter().any(FleetEdit::may_move_agents) {
+                notes
+                    .push(format!("The plan assumes that {} agents without an object keep their fleet.", agents.len()));
+            }
+            change.agents.extend(agents);
+        }
+        Err(error) => {
+            notes.extend(incomplete.into_iter().filter_map(omitted_members));
+            notes.push(format!("The leader knows them, but: {error:#}"));
+        }
+    }
 }
 
 /// Adds the offered and the pinned revisions. The forecast makes an assumption about those that are missing.

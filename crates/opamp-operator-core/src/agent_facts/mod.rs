@@ -6,6 +6,7 @@
 mod continuation;
 mod from_status;
 mod news;
+mod table_entry;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -23,7 +24,10 @@ use opamp::{
 use opamp_operator_api::{condition::ConditionStatus, reasons::AgentReason};
 use serde::{Deserialize, Serialize};
 
-pub use self::news::{Coverage, News};
+pub use self::{
+    news::{Coverage, News},
+    table_entry::{TableEntry, WITHOUT_OBJECT_PATH},
+};
 use crate::{agent_summary::Interner, rollout::progress::OfferProgress};
 
 /// The state of one agent. Replicas of different versions exchange it as JSON, so a new field needs a default.

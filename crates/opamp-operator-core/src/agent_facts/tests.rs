@@ -68,3 +68,18 @@ fn facts_of_a_newer_version_are_readable() {
     let healthy = serde_json::from_value::<AgentFacts>(sent).unwrap().healthy.unwrap();
     assert_eq!((healthy.status, healthy.reason), (ConditionStatus::True, None));
 }
+
+#[test]
+fn object_for_the_plugin_shows_what_the_table_knows() {
+    let mut object = with(member(1), 2, "False", "ConfigFailed");
+    object["status"]["conditions"][2]["message"] = json!("no such exporter");
+    object["status"]["attributes"] = json!({"nonIdentifying": {"host.name": "web"}});
+    let known = AgentFacts::clone(&facts([object])[0]);
+    let shown = |is_unknown| {
+        let status = TableEntry { facts: known.clone(), is_unknown }.to_object().status.unwrap();
+        AgentFacts::from_status(known.uid, &known.namespace, known.joined, &status)
+    };
+    assert!(known.refuses() && known.is_connected());
+    assert_eq!(shown(false), known);
+    assert!(!shown(true).is_connected());
+}
