@@ -78,7 +78,7 @@ impl ChangedAgents {
         *self.0.lock() = Queues::default();
     }
 
-    /// Adds agents that must be sent without delay: all for a new leader, or those of a batch that was lost.
+    /// Adds agents that must be sent without delay: all for a new leader, those of a lost batch, or wanted ones.
     pub(super) fn list(&self, changes: impl IntoIterator<Item = Change>) {
         self.0.lock().unlisted.extend(changes);
     }

@@ -52,8 +52,8 @@ struct Part {
     agents: BTreeMap<InstanceUid, Arc<AgentFacts>>,
     /// The agents from before the current listing that it has not repeated yet. `None` after the listing.
     unlisted: Option<HashSet<InstanceUid>>,
-    /// The agents whose attributes did not fit into the memory, and their size in bytes. They are unknown, because
-    /// nobody can tell what the fleet offers to them.
+    /// The agents whose attributes did not fit into the memory, and their size in bytes. Connected ones are unknown,
+    /// because nobody can tell what the fleet offers to them.
     without_attributes: BTreeMap<InstanceUid, usize>,
     sequence: u64,
     heard_at: Instant,
@@ -163,7 +163,8 @@ impl ReplicaParts {
             if !received.may_keep_attributes(|| account.room()) {
                 part.without_attributes.insert(uid, mem::take(&mut received.attributes).memory_bytes());
             }
-            if part.without_attributes.contains_key(&uid) && received.is_connected() {
+            received.lacks_attributes = part.without_attributes.contains_key(&uid);
+            if received.lacks_attributes && received.is_connected() {
                 received.is_unknown = true;
             }
             // Each plan compares the attributes with those that it has rendered. Shared ones are equal at a glance.
@@ -306,9 +307,11 @@ impl Part {
         let left = ConditionFacts::next(None, AgentReason::ConnectionClosed, self.news_until);
         for (uid, facts) in &mut self.agents {
             let is_listed = self.unlisted.as_ref().is_none_or(|unlisted| !unlisted.contains(uid));
-            let is_complete = is_listed && !self.without_attributes.contains_key(uid);
+            let needs_attributes = facts.lacks_attributes && facts.is_connected();
             match state {
-                PartState::Reporting if facts.is_unknown && is_complete => Arc::make_mut(facts).is_unknown = false,
+                PartState::Reporting if facts.is_unknown && is_listed && !needs_attributes => {
+                    Arc::make_mut(facts).is_unknown = false;
+                }
                 PartState::Reporting => {}
                 PartState::Silent => mark_unknown(facts, fleets),
                 PartState::Gone => {

@@ -209,7 +209,7 @@ impl Reporting<'_> {
                     receipt.moved.iter().for_each(|earlier| local.continue_from(earlier));
                     for uid in receipt.wanted.iter().filter_map(|uid| InstanceUid::from_wire(uid)) {
                         self.sent.forget(uid);
-                        changed.mark(uid, Priority::Ordinary, now().instant);
+                        changed.list([Change { uid, at: now().instant }]);
                     }
                 }
                 Err(SendError::Refused) => return,

@@ -100,7 +100,9 @@ fn add_conditions(page: &mut Page, status: &AgentStatus) {
 }
 
 fn next_step(agent: &Agent, status: &AgentStatus) -> Option<String> {
-    let ready = condition::find(&status.conditions, ConditionType::Ready)?;
+    // The leader's table has no `Ready`.
+    let first_fault = || status.conditions.iter().find(|condition| condition.status == "False");
+    let ready = condition::find(&status.conditions, ConditionType::Ready).or_else(first_fault)?;
     let reason = *AgentReason::ALL.iter().find(|reason| reason.declaration().name == ready.reason)?;
     Some(if reason == AgentReason::PendingApproval {
         format!("Check the identity, then: kubectl opamp approve {}", as_arguments(agent))

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use futures::{AsyncBufReadExt as _, TryStreamExt as _};
+use anyhow::{Context as _, Result, bail};
+use futures::{AsyncBufRead, AsyncBufReadExt as _, TryStreamExt as _};
 use kube::{
     Client, Config, ResourceExt as _,
     api::{GetParams, Request},
@@ -27,26 +27,44 @@ pub(crate) fn lacks_objects(fleet: &AgentFleet) -> bool {
 
 /// Returns the members of these fleets that have no object.
 pub(crate) async fn members_without_object(fleets: &[&AgentFleet], cluster: &Cluster<'_>) -> Result<Vec<Agent>> {
-    let port = free_port(None)?;
-    let _kubectl = forward(&cluster.of_operator(), port, &cluster.flags()).await?;
-    let mut agents = timeout(TIMEOUT, read(port)).await.context("the leader does not answer")??;
+    let mut agents = timeout(TIMEOUT, read(cluster)).await.context("the leader does not answer")??;
     agents.retain(|agent| fleets.iter().any(|fleet| is_member(agent, fleet)));
     Ok(agents)
 }
 
-async fn read(port: u16) -> Result<Vec<Agent>> {
+async fn read(cluster: &Cluster<'_>) -> Result<Vec<Agent>> {
+    let port = free_port(None)?;
+    let _kubectl = forward(&cluster.of_operator(), port, &cluster.flags()).await?;
     let client = Client::try_from(Config::new(format!("http://127.0.0.1:{port}").parse()?))?;
     let request = Request::new("").get(WITHOUT_OBJECT_PATH.trim_start_matches('/'), &GetParams::default())?;
-    let mut lines = Box::pin(client.request_stream(request).await.context("cannot ask the leader")?.lines());
+    parse(client.request_stream(request).await.context("cannot ask the leader")?).await
+}
+
+async fn parse(answer: impl AsyncBufRead) -> Result<Vec<Agent>> {
+    let mut lines = Box::pin(answer.lines());
     let mut agents = Vec::new();
     while let Some(line) = lines.try_next().await? {
+        if line.is_empty() {
+            return Ok(agents);
+        }
         let entry: TableEntry = serde_json::from_str(&line).context("use the plugin of the operator's version")?;
         agents.push(entry.to_object());
     }
-    Ok(agents)
+    bail!("the leader has changed during its answer; try again")
 }
 
 fn is_member(agent: &Agent, fleet: &AgentFleet) -> bool {
     let name = agent.status.as_ref().and_then(|status| status.fleet.as_ref());
     name == fleet.metadata.name.as_ref() && agent.namespace() == fleet.namespace()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn answer_without_its_last_line_is_no_empty_table() {
+        assert!(parse(&b"\n"[..]).await.unwrap().is_empty());
+        assert!(parse(&b""[..]).await.is_err());
+    }
 }

@@ -63,6 +63,7 @@ pub fn facts(view: &AgentView, context: FactsContext<'_>) -> Option<AgentFacts> 
         client_key: Some(connection.identity.client_key(connection.remote_address.ip()).into()),
         joined: previous.map_or_else(|| Timestamp::from_second(now.as_second()).ok(), |previous| previous.joined),
         is_unknown: false,
+        lacks_attributes: false,
         is_pending: view.acceptance == Acceptance::Pending,
         session: Some(session(view, context)),
         connected: follow(ConditionType::Connected, previous.and_then(|previous| previous.connected)),

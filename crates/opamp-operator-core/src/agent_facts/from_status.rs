@@ -45,6 +45,7 @@ impl AgentFacts {
             client_key: connection.and_then(client_key).map(Into::into),
             joined,
             is_unknown: false,
+            lacks_attributes: false,
             is_pending: acceptance == Some(AgentReason::PendingApproval),
             session: connection.map(SessionFacts::from),
             connected: condition(ConditionType::Connected),

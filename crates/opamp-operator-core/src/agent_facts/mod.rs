@@ -52,6 +52,9 @@ pub struct AgentFacts {
     /// the last news. Only the leader sets this.
     #[serde(skip)]
     pub is_unknown: bool,
+    /// Whether the leader has dropped the attributes, so that it cannot tell what the agent is offered.
+    #[serde(skip)]
+    pub lacks_attributes: bool,
     /// Whether the agent waits for a user's approval.
     pub is_pending: bool,
     /// The agent's current or last session.

@@ -124,7 +124,8 @@ impl RevisionComparison {
             };
             let gets_files = agent.accepts_remote_config() && files.is_changed;
             let gets_settings = changed_sections.iter().any(|section| agent.capabilities.has(*section));
-            if gets_files || gets_settings || self.has_new_prerequisites(agent) {
+            let may_be_affected = agent.lacks_attributes && agent.is_unknown;
+            if gets_files || gets_settings || may_be_affected || self.has_new_prerequisites(agent) {
                 affected.push(AffectedAgent {
                     agent: Arc::clone(agent),
                     bucket: *files.bucket.get_or_insert_with(|| Bucket::of(&agent.uid, fleet_uid, &update)),

@@ -104,6 +104,10 @@ impl StepCriteria<'_> {
         for member in affected {
             all.counts.affected += 1;
             let verdict = match &member.error {
+                // Selectors and templates say nothing about it, so it may belong to any step.
+                _ if member.agent.lacks_attributes && member.agent.is_unknown => {
+                    self.verdict(&member.agent, member.progress())
+                }
                 Some(error) if self.rollout.step_number() == 0 && member.agent.is_connected() => {
                     AgentVerdict::Failed(AgentReason::TemplateFailed.declaration().name, error)
                 }

@@ -179,3 +179,12 @@ fn second_restart_fails_without_a_deadline() {
     });
     assert_eq!(fails, [false, true]);
 }
+
+#[test]
+fn agent_whose_attributes_the_leader_lacks_may_belong_to_any_step() {
+    let (mut fleet, canary) = with_canary();
+    let other = fleet.agent((canary + 1) % 20);
+    other.is_unknown = true;
+    other.lacks_attributes = true;
+    assert_eq!((fleet.run(120), fleet.rollout().step_number()), (AgentsUnknown, 1));
+}
