@@ -43,7 +43,8 @@ impl AgentFacts {
             namespace: namespace.into(),
             fleet: if is_unmatched { None } else { status.fleet.as_deref().map(Into::into) },
             client_key: connection.and_then(client_key).map(Into::into),
-            joined,
+            // In a large fleet, the object may be minutes younger than the session.
+            joined: joined.map(|created| connection.map_or(created, |connection| created.min(connection.since.0))),
             is_unknown: false,
             lacks_attributes: false,
             is_pending: acceptance == Some(AgentReason::PendingApproval),

@@ -46,7 +46,7 @@ pub struct AgentFacts {
     /// agents of a client together.
     #[serde(with = "wire::optional_text")]
     pub client_key: Option<Arc<str>>,
-    /// When the operator first saw the agent, in whole seconds.
+    /// When the operator first saw the agent, in whole seconds. `None` if that is not known; the agent is then not new.
     pub joined: Option<Timestamp>,
     /// Whether the agent's replica is silent, or the leader has no memory for its attributes. The other fields are then
     /// the last news. Only the leader sets this.

@@ -320,7 +320,10 @@ pub fn summarise(
     let uid = instance_uid_from_name(&metadata)?;
     let namespace = metadata.namespace.as_deref().unwrap_or_default();
     let created = metadata.creation_timestamp.as_ref().map(|time| time.0);
-    let mut facts = AgentFacts::from_status(uid, namespace, created, &status);
+    let is_from_reserve = metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(RESERVE_LABEL));
+    // Such an agent gets its object when it has a problem. It must not look new, because no step waits for new agents.
+    let joined = if is_from_reserve { None } else { created };
+    let mut facts = AgentFacts::from_status(uid, namespace, joined, &status);
     facts.share_texts(interner);
     let access = spec.access();
     let connection = status.connection.as_ref();
@@ -331,7 +334,7 @@ pub fn summarise(
     Some(AgentSummary {
         uid,
         requests: spec.requests(uid, metadata.generation, &status),
-        is_from_reserve: metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(RESERVE_LABEL)),
+        is_from_reserve,
         has_effective_config_hash: status.effective_config.is_some(),
         acceptance: accepted.as_ref().and_then(acceptance),
         accepted_since: accepted.map(|accepted| accepted.since),

@@ -91,3 +91,15 @@ fn summary_accepts_empty_status_and_rejects_invalid_object_name() {
         assert!(summarise(observed(name, "telemetry", &json!({})), &mut interner).is_none(), "{name}");
     }
 }
+
+#[test]
+fn late_object_does_not_make_an_agent_new() {
+    let joined = |labels: Value| {
+        let mut object = observed(UID, "telemetry", &full_status());
+        object.metadata.creation_timestamp = serde_json::from_value(json!("2026-11-29T12:45:00Z")).unwrap();
+        object.metadata.labels = serde_json::from_value(labels).unwrap();
+        summarise(object, &mut Interner::default()).expect("a summary").facts.joined
+    };
+    assert_eq!(joined(json!({})), Some(time("2026-11-29T12:30:00Z")), "the start of its session");
+    assert_eq!(joined(json!({opamp_operator_api::RESERVE_LABEL: "true"})), None);
+}
