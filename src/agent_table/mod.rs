@@ -6,6 +6,7 @@
 //! | [`changed_agents`] | each replica | which agents the leader must hear of |
 //! | [`reporter`] | each replica | finds the leader, sends it a [`batch`] four times a second, and notices a lost contact |
 //! | [`sent_attributes`] | each replica | which attributes a batch can leave out |
+//! | [`stalls`] | each replica | whether the facts are old, because the process has not run |
 //! | [`parts`] | the leader | what each replica has said, and how fresh that is; no I/O |
 //! | [`snapshot`] | the leader | combines the parts with the Agent objects |
 //! | [`versions`] | the leader | which replica is right about an agent that several know |
@@ -18,6 +19,7 @@ mod parts;
 pub mod reporter;
 mod sent_attributes;
 mod snapshot;
+mod stalls;
 #[cfg(test)]
 mod tests;
 mod versions;

@@ -29,6 +29,7 @@ use super::{
     batch::{Batch, Listing, Receipt},
     changed_agents::{Change, ChangedAgents, Priority},
     sent_attributes::SentAttributes,
+    stalls::Stalls,
 };
 use crate::{kubernetes::leases::HolderIdentity, replicas::client::ReplicaClient};
 
@@ -93,6 +94,7 @@ struct Reporting<'a> {
     reporter: &'a Reporter,
     sequence: u64,
     confirmed_at: &'a Mutex<Instant>,
+    stalls: &'a Mutex<Stalls>,
     sent: SentAttributes,
 }
 
@@ -100,9 +102,16 @@ impl Reporter {
     /// Reports until the future is dropped.
     pub async fn run(self) {
         let confirmed_at = Mutex::new(now().instant);
-        let reporting =
-            Reporting { reporter: &self, sequence: 0, confirmed_at: &confirmed_at, sent: SentAttributes::default() };
-        tokio::join!(reporting.run(), self.follow_contact(&confirmed_at));
+        let stalls = Mutex::new(Stalls::new(now()));
+        let sent = SentAttributes::default();
+        let reporting = Reporting { reporter: &self, sequence: 0, confirmed_at: &confirmed_at, stalls: &stalls, sent };
+        let observe_stalls = async {
+            loop {
+                sleep(BATCH_INTERVAL).await;
+                stalls.lock().observe(now());
+            }
+        };
+        tokio::join!(reporting.run(), self.follow_contact(&confirmed_at), observe_stalls);
     }
 
     /// Tells the fleets whether this replica is cut off. The watch shows its own heartbeats only while it can write to
@@ -258,12 +267,13 @@ impl Reporting<'_> {
                 repeated.push(change);
                 continue;
             }
-            let Some(facts) = local.facts(change.uid) else {
+            let Some(mut facts) = local.facts(change.uid) else {
                 bytes += REMOVAL_BYTES;
                 self.sent.forget(change.uid);
                 batch.removed.push(*change.uid.as_bytes());
                 continue;
             };
+            self.stalls.lock().backdate_disconnect(&mut facts);
             bytes += facts.memory_bytes();
             if *leader == Leader::This {
                 // The table shares the facts with the bridge.
@@ -278,7 +288,8 @@ impl Reporting<'_> {
         for change in repeated {
             changed.mark(change.uid, Priority::Problem, change.at);
         }
-        batch.backlog = changed.oldest().map_or(Duration::ZERO, |oldest| now.saturating_duration_since(oldest));
+        let unsent_for = changed.oldest().map_or(Duration::ZERO, |oldest| now.saturating_duration_since(oldest));
+        batch.backlog = batch.backlog.max(unsent_for);
         (batch, changes, bytes >= BATCH_BYTES)
     }
 
@@ -288,7 +299,7 @@ impl Reporting<'_> {
             replica: self.reporter.holder.clone(),
             sequence: self.sequence,
             listing,
-            backlog: Duration::ZERO,
+            backlog: self.stalls.lock().unread_for(now()),
             is_cut_off: self.reporter.table.fleets.contact() == Contact::CutOff,
             changed: Vec::new(),
             with_same_attributes: Vec::new(),
