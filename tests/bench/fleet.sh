@@ -6,6 +6,7 @@
 #   ROWS                 runs only the fleets whose name contains this text, such as "fleet of 1,000"
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+. tests/bench/cluster.sh
 ulimit -Sn hard
 work=$(mktemp -d "${TMPDIR:-/tmp}/opamp-bench.XXXXXX")
 plane=''
@@ -16,14 +17,9 @@ stop() {
 trap 'stop; rm -rf "$work"' EXIT
 
 measure() { # name, replicas, agents, agents per connection, flag of the operator…
-  local exports namespace rows=${ROWS:-}
+  local rows=${ROWS:-}
   [[ ${1,,} == *"${rows,,}"* ]] || return 0
-  exports=$(CP_KCM=0 CP_MANIFESTS=$PWD/crds tests/controlplane/up.sh 2> "$work/cluster.log") \
-    || { cat "$work/cluster.log" >&2; exit 1; }
-  eval "$exports"
-  plane=$CP_DIR
-  "$KUBECTL" wait --for condition=Established crd --all > /dev/null
-  for namespace in telemetry opamp-system; do "$KUBECTL" create namespace "$namespace" > /dev/null; done
+  start_empty_cluster "$work/cluster.log"
   printf '\n%s, %s replicas %s\n' "$1" "$2" "${*:5}"
   "$BENCH_BIN/fleet" --operator "$OPAMP_OPERATOR_BIN" --log "$work/operator.log" \
     --replicas "$2" --agents "$3" --per-connection "$4" -- "${@:5}" \
@@ -37,4 +33,4 @@ measure 'fleet of 1,000 behind gateways' 2 1000 100
 measure 'fleet of 10,000 behind gateways' 2 10000 100
 measure 'fleet of 10,000 on their own connections' 2 10000 1
 measure 'fleet of 100,000 behind gateways' 4 100000 100 \
-  --max-connections=30000 --max-agents=2000 --write-rate=10 --write-burst=100
+  --max-connections=30000 --max-agents=1000 --write-rate=5 --write-burst=20

@@ -7,6 +7,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 [ "$(nproc)" -ge 2 ] || { echo "this needs two cores" >&2; exit 1; }
+. tests/bench/cluster.sh
 ulimit -Sn hard
 work=$(mktemp -d "${TMPDIR:-/tmp}/opamp-bench.XXXXXX")
 plane='' servers=()
@@ -26,13 +27,7 @@ objects=500
 # Each row gets a new cluster. An operator that lists Agents at its start frees memory afterwards. Connections would
 # reuse that memory, and would appear to cost less than they do.
 start_cluster() {
-  local exports namespace
-  exports=$(CP_KCM=0 CP_MANIFESTS=$PWD/crds tests/controlplane/up.sh 2> "$work/cluster.log") \
-    || { cat "$work/cluster.log" >&2; exit 1; }
-  eval "$exports"
-  plane=$CP_DIR
-  "$KUBECTL" wait --for condition=Established crd --all > /dev/null
-  for namespace in telemetry opamp-system; do "$KUBECTL" create namespace "$namespace" > /dev/null; done
+  start_empty_cluster "$work/cluster.log"
   # Only agents that send a description join the fleet and get its 16 kB.
   "$KUBECTL" apply -f - > /dev/null << YAML
 apiVersion: opamp.dev/v1alpha1

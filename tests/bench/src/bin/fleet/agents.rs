@@ -46,6 +46,7 @@ pub struct Truth {
     /// The agents that their current replica has answered.
     pub connected: usize,
     pub unhealthy: usize,
+    pub health_changes: usize,
     /// When the last agent has connected.
     pub complete_at: Option<Instant>,
     /// When agents have reported a version as applied, in ascending order.
@@ -237,6 +238,7 @@ impl Gateway {
 impl Truth {
     fn change_health(&mut self, agent: &mut Agent) {
         agent.is_healthy = !agent.is_healthy;
+        self.health_changes += 1;
         self.unhealthy = if agent.is_healthy { self.unhealthy - 1 } else { self.unhealthy + 1 };
     }
 

@@ -126,7 +126,12 @@ impl Benchmark {
         })
         .await?;
         print_seconds("all connect at once, until all are counted as up to date", start.elapsed());
-        print_seconds("meanwhile, the counters are behind the truth, at most", lag);
+        let last_result = self.truth.borrow().applied.get("first").and_then(|applied| applied.last().copied());
+        print_seconds(
+            "all run their configuration, until all are counted",
+            last_result.context("no result")?.elapsed(),
+        );
+        print_seconds("during the rush, the counters are behind the truth, at most", lag);
         Ok(())
     }
 
@@ -134,8 +139,10 @@ impl Benchmark {
         let mut lag = Duration::ZERO;
         for _ in 0..4 {
             let start = Instant::now();
+            let (changes, total) = (self.truth.borrow().health_changes, self.truth.borrow().total);
             self.truth.borrow().health_change.send_replace(());
-            sleep(CHECK_INTERVAL).await;
+            let have_changed = async || Ok(self.truth.borrow().health_changes >= changes + total.div_ceil(100));
+            wait_until("the agents have changed their health", have_changed).await?;
             self.wait_for_true_counters().await?;
             lag = lag.max(start.elapsed());
         }
