@@ -1242,6 +1242,14 @@ spec:
                         format: int64
                         minimum: 0
                         type: integer
+                      lost:
+                        description: |-
+                          Agents that a previous leader has counted in this step, and of which no
+                          replica and no object knows. They are pending, and fail unless they
+                          return within `progressDeadline`.
+                        format: int64
+                        minimum: 0
+                        type: integer
                       pending:
                         description: Agents whose result is not known yet.
                         format: int64

@@ -1369,6 +1369,14 @@ spec:
                         format: int64
                         minimum: 0
                         type: integer
+                      lost:
+                        description: |-
+                          Agents that a previous leader has counted in this step, and of which no
+                          replica and no object knows. They are pending, and fail unless they
+                          return within `progressDeadline`.
+                        format: int64
+                        minimum: 0
+                        type: integer
                       pending:
                         description: Agents whose result is not known yet.
                         format: int64
@@ -2367,8 +2375,9 @@ spec:
                   their result.
                 properties:
                   error:
-                    description: The error that the agent reports if it could not
-                      use the settings.
+                    description: |-
+                      The error that the agent reports if it could not use the settings, unless
+                      `failed` contains all of it.
                     maxLength: 4096
                     type: string
                   failed:

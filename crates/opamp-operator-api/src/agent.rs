@@ -324,7 +324,8 @@ pub struct AgentConnectionSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub status: Option<String>,
-    /// The error that the agent reports if it could not use the settings.
+    /// The error that the agent reports if it could not use the settings, unless
+    /// `failed` contains all of it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 4096))]
     pub error: String,

@@ -296,6 +296,12 @@ pub struct RolloutCounts {
     /// Agents on which the update has failed.
     #[schemars(range(min = 0))]
     pub failed: i64,
+    /// Agents that a previous leader has counted in this step, and of which no
+    /// replica and no object knows. They are pending, and fail unless they
+    /// return within `progressDeadline`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub lost: i64,
 }
 
 /// A user's command, such as `retry-14` or `continue-14.2`. It names its attempt, so it can stay on the fleet.

@@ -235,8 +235,9 @@ async fn failed_settings_are_offered_again_only_on_a_users_request() {
     assert_eq!(settings(&socket.send_one(&about(&mut agent, &hash, State::Failed, error_text))), None);
     replica.settled().await;
     let failed = shown(&replica, &agent);
-    assert_eq!((failed.status.as_deref(), failed.error.as_str()), (Some("Failed"), "401: [redacted] is not welcome"));
-    assert_eq!(failed.failed.as_ref().map(|failed| failed.hash.as_str()), Some(hex::encode(&hash).as_str()));
+    assert_eq!(failed.status.as_deref(), Some("Failed"));
+    let failure = failed.failed.as_ref().expect("a failure");
+    assert_eq!((&failure.hash, &*failure.error), (&hex::encode(&hash), "401: [redacted] is not welcome"));
     for _ in 0..10 {
         advance(Duration::from_secs(60)).await;
         assert_eq!(settings(&socket.send_one(&about(&mut agent, &hash, State::Failed, error_text))), None);
@@ -348,7 +349,8 @@ async fn operator_generated_key_is_offered_to_its_agent_and_kept_secret() {
     advance(Duration::from_secs(5)).await;
     replica.settled().await;
     let status = replica.status(agent.uid);
-    assert_eq!(status.connection_settings.as_ref().map(|settings| settings.error.as_str()), Some("bad key [redacted]"));
+    let failed = status.connection_settings.as_ref().and_then(|settings| settings.failed.as_ref());
+    assert_eq!(failed.map(|failed| failed.error.as_str()), Some("bad key [redacted]"));
     assert_eq!(certificate_issued(&status).map(|(reason, _)| reason).as_deref(), Some("True, CertificateValid"));
     let certificate = status.certificate.expect("a certificate");
     assert_eq!(certificate.secret_ref.map(|secret| secret.name), secret.metadata.name);

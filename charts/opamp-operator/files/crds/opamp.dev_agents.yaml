@@ -387,7 +387,9 @@ spec:
                 description: The connection settings that the agent was offered, and their result.
                 properties:
                   error:
-                    description: The error that the agent reports if it could not use the settings.
+                    description: |-
+                      The error that the agent reports if it could not use the settings, unless
+                      `failed` contains all of it.
                     maxLength: 4096
                     type: string
                   failed:

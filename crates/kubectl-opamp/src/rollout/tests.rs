@@ -73,7 +73,7 @@ fn status_does_not_report_a_failure_that_the_user_has_just_answered() {
 
 #[test]
 fn bar_shows_one_failure_among_thousands() {
-    let counts = RolloutCounts { affected: 5000, given: 5000, succeeded: 4999, pending: 0, failed: 1 };
+    let counts = RolloutCounts { affected: 5000, given: 5000, succeeded: 4999, pending: 0, failed: 1, lost: 0 };
     assert_eq!(view::bar(&counts), "█".repeat(49) + "✖");
 }
 

@@ -29,7 +29,7 @@ pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
     let (mut page, style, namespace) = (Page::default(), summary.health.style(), fleet.namespace().unwrap_or_default());
     page.styled(style.bold(), format!("{namespace}/{}   {revisions}   {}", fleet.name_any(), summary.reason));
     page.line("");
-    if let RolloutCounts { affected: affected @ 1.., given, succeeded, pending, failed } = rollout.agents {
+    if let RolloutCounts { affected: affected @ 1.., given, succeeded, pending, failed, .. } = rollout.agents {
         page.styled(style, format!("  {}  {given} of {affected} agents", bar(&rollout.agents)));
         page.line(format!("  █ {succeeded} succeeded   ▒ {pending} pending   ✖ {failed} failed"));
         page.line("");

@@ -236,7 +236,7 @@ impl RolloutPlanner<'_> {
     fn run_step(&mut self) -> Option<FleetReason> {
         let Some(affected) = self.inputs.affected else { return Some(FleetReason::Progressing) };
         let unknown = self.evaluate(affected) + self.missing_members();
-        let RolloutCounts { given, succeeded, pending, failed, affected: total } = self.rollout.agents;
+        let RolloutCounts { given, succeeded, pending, failed, affected: total, .. } = self.rollout.agents;
         let has_begun = self.rollout.step_number() > 0;
         if self.is_continued() && !matches!(self.next_step(affected), NextStep::Wait) {
             // Failed templates of the whole fleet must not hide the failures of the first step.
@@ -257,7 +257,7 @@ impl RolloutPlanner<'_> {
         }
 
         let is_for_all = Threshold::of(&self.rollout) == Threshold::All;
-        let is_proven = succeeded > 0 || self.rollout.at_once || is_for_all && affected.is_empty();
+        let is_proven = succeeded > 0 || self.rollout.at_once || is_for_all && total == 0;
         let is_passed = !has_begun || is_proven && failed + pending <= tolerated;
         if !is_passed && self.timeout(affected) <= self.inputs.news.until {
             self.stop();
@@ -339,6 +339,7 @@ impl RolloutPlanner<'_> {
             observed_since: self.observed_since(),
             timeout: self.timeout(affected),
             now: self.inputs.news.until,
+            coverage: self.inputs.news.coverage,
         };
         let StepEvaluation { counts, unknown, failures, deadline } = criteria.evaluate(affected);
         self.rollout.agents = counts;

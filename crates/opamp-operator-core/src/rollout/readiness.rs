@@ -9,6 +9,7 @@ use opamp_operator_api::{
     rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutCounts, RolloutPhase, RolloutStatus, RolloutVerb},
 };
 
+use super::verdict::LOST_MESSAGE;
 use crate::revisions::compile::CompilationResult;
 
 /// Returns the message for the reason that the planner has chosen.
@@ -21,7 +22,7 @@ pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatu
         let (namespace, name) = (namespace.unwrap_or_default(), fleet.name_any());
         format!("kubectl -n {namespace} annotate fleet {name} --overwrite {ROLLOUT_ANNOTATION}={command}")
     };
-    let RolloutCounts { affected, given, succeeded, pending, failed } = rollout.agents;
+    let RolloutCounts { affected, given, succeeded, pending, failed, .. } = rollout.agents;
     let counts =
         format!("{given} of {affected} agents have it, {succeeded} succeeded, {pending} pending, {failed} failed");
     let progress = format!("{revision}, step {}: {counts}", rollout.step.replace('/', " of "));
@@ -62,11 +63,12 @@ pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatu
 }
 
 fn stop_message(reason: FleetReason, status: &AgentFleetStatus, rollout: &RolloutStatus) -> String {
-    let RolloutCounts { affected, given, failed, .. } = rollout.agents;
+    let RolloutCounts { affected, given, failed, lost, .. } = rollout.agents;
     let cause = match rollout.step_number() {
         _ if reason == FleetReason::RolloutAborted => "was aborted".into(),
         step if failed == 0 => format!("reached no connected agent in step {step}"),
         0 => format!("cannot be offered to {failed} of {affected} agents ({})", first_failure(status)),
+        _ if lost > 0 && status.failures.is_empty() => format!("failed on {failed} of {given} agents ({LOST_MESSAGE})"),
         _ => format!("failed on {failed} of {given} agents ({})", first_failure(status)),
     };
     match status.current_revision.as_ref().filter(|_| rollout.phase == RolloutPhase::RolledBack) {

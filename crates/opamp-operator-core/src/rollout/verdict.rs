@@ -12,7 +12,7 @@ use opamp_operator_api::{
 };
 
 use crate::{
-    agent_facts::{AgentFacts, ConditionFacts, RevisionFacts},
+    agent_facts::{AgentFacts, ConditionFacts, Coverage, RevisionFacts},
     fleets::counters::add_failure,
     rollout::{affected_agents::AffectedAgent, order::Threshold, progress::OfferProgress},
 };
@@ -21,9 +21,9 @@ use crate::{
 const CRASH_LOOP_RESTARTS: i32 = 2;
 /// An agent that has missed this many polls has stopped.
 const MISSED_POLLS: u32 = 3;
-/// How long agents need to find another replica.
-const RETURN_PERIOD: Duration = Duration::from_secs(60);
 const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
+/// Why lost agents have failed. Nobody knows their names, so `status.failures` cannot list them.
+pub(super) const LOST_MESSAGE: &str = "they have not returned since the operator's leader changed";
 
 enum AgentVerdict<'a> {
     NotCounted,
@@ -65,6 +65,27 @@ pub(super) struct StepCriteria<'a> {
     pub timeout: Timestamp,
     /// The time until which the facts are complete.
     pub now: Timestamp,
+    pub coverage: Coverage,
+}
+
+impl StepEvaluation {
+    /// Counts this many agents with the same verdict.
+    fn add(&mut self, verdict: &AgentVerdict<'_>, agents: i64) {
+        match verdict {
+            AgentVerdict::NotCounted => return,
+            AgentVerdict::Succeeded => self.counts.succeeded += agents,
+            AgentVerdict::Unknown => {
+                self.counts.pending += agents;
+                self.unknown += agents;
+            }
+            AgentVerdict::Pending(until) => {
+                self.counts.pending += agents;
+                self.deadline = Some(self.deadline.map_or(*until, |earliest| earliest.min(*until)));
+            }
+            AgentVerdict::Failed(..) => self.counts.failed += agents,
+        }
+        self.counts.given += agents;
+    }
 }
 
 pub(super) fn after(start: Timestamp, period: Duration) -> Timestamp {
@@ -116,46 +137,77 @@ impl StepCriteria<'_> {
                 }
                 Some(_) | None => AgentVerdict::NotCounted,
             };
-            match verdict {
-                AgentVerdict::NotCounted => continue,
-                AgentVerdict::Succeeded => all.counts.succeeded += 1,
-                AgentVerdict::Unknown => {
-                    all.counts.pending += 1;
-                    all.unknown += 1;
-                }
-                AgentVerdict::Pending(until) => {
-                    all.counts.pending += 1;
-                    all.deadline = Some(all.deadline.map_or(until, |earliest| earliest.min(until)));
-                }
-                AgentVerdict::Failed(reason, message) => {
-                    all.counts.failed += 1;
-                    add_failure(&mut all.failures, &member.agent, reason, message);
-                }
+            all.add(&verdict, 1);
+            if let AgentVerdict::Failed(reason, message) = verdict {
+                add_failure(&mut all.failures, &member.agent, reason, message);
             }
-            all.counts.given += 1;
+        }
+        let verdict_of_lost = self.verdict_of_lost();
+        let lost = self.lost_agents(affected, all.counts.given, &verdict_of_lost);
+        if lost > 0 {
+            all.add(&verdict_of_lost, lost);
+            all.counts.affected += lost;
+            all.counts.lost = lost;
         }
         all
     }
 
-    fn verdict<'a>(&self, agent: &'a AgentFacts, progress: &OfferProgress) -> AgentVerdict<'a> {
-        let offered = agent.revision.as_ref().filter(|revision| {
+    /// Returns how many agents the status counts in this step beyond the `known` ones. If an agent has no object, or
+    /// an old one, nothing else remains of it after it has died together with the leader.
+    fn lost_agents(&self, affected: &[AffectedAgent], known: i64, verdict: &AgentVerdict<'_>) -> i64 {
+        let recorded = &self.rollout.agents;
+        if !self.has_new_leader() || recorded.succeeded == recorded.given {
+            return 0;
+        }
+        // Such agents leave a step by themselves, so the number proves nothing.
+        if affected.iter().any(|member| self.offered(&member.agent).is_some() && self.was_short_lived(&member.agent)) {
+            return 0;
+        }
+        let missing = (recorded.given - known).max(0);
+        // After the deadline, this leader sees why an agent leaves the step.
+        if matches!(verdict, AgentVerdict::Failed(..)) { missing.min(recorded.lost) } else { missing }
+    }
+
+    /// Lost agents have the same time to return as those that have disconnected.
+    fn verdict_of_lost(&self) -> AgentVerdict<'static> {
+        if self.coverage == Coverage::Partial {
+            return AgentVerdict::Unknown;
+        }
+        self.once(self.observed_since, self.progress_deadline, AgentVerdict::Failed(DEADLINE_EXCEEDED, LOST_MESSAGE))
+    }
+
+    fn has_new_leader(&self) -> bool {
+        self.observed_since > self.step_started_at
+    }
+
+    /// Returns the revision of an agent, if it is the update of this attempt.
+    fn offered<'a>(&self, agent: &'a AgentFacts) -> Option<&'a RevisionFacts> {
+        agent.revision.as_ref().filter(|revision| {
             (&*revision.hash, &*revision.fleet_uid) == (self.update, self.fleet_uid)
                 && revision.rollout_epoch >= self.rollout.attempt
-        });
+        })
+    }
+
+    /// Returns whether an agent has joined during this attempt, and has said goodbye.
+    fn was_short_lived(&self, agent: &AgentFacts) -> bool {
+        agent.said_goodbye() && agent.joined > self.rollout.started_at.as_ref().map(|time| time.0)
+    }
+
+    fn verdict<'a>(&self, agent: &'a AgentFacts, progress: &OfferProgress) -> AgentVerdict<'a> {
+        let offered = self.offered(agent);
         if agent.is_unknown {
             let refusal = offered.and_then(|revision| self.refusal(agent, revision));
             return refusal.filter(|it| matches!(it, AgentVerdict::Failed(..))).unwrap_or(AgentVerdict::Unknown);
         }
         // In a fleet of short-lived agents, there is always a new one. It must not delay the rollout.
         let is_new = agent.joined > self.new_after();
-        let has_joined = agent.joined > self.rollout.started_at.as_ref().map(|time| time.0);
         let verdict = match offered {
             Some(revision) => self.refusal(agent, revision).unwrap_or_else(|| self.progress(agent, revision, progress)),
             None if agent.is_connected() => AgentVerdict::Pending(self.timeout),
             None => AgentVerdict::NotCounted,
         };
         match verdict {
-            AgentVerdict::Pending(_) | AgentVerdict::Failed(..) if has_joined && agent.said_goodbye() => {
+            AgentVerdict::Pending(_) | AgentVerdict::Failed(..) if self.was_short_lived(agent) => {
                 AgentVerdict::NotCounted
             }
             AgentVerdict::Pending(_) if is_new => AgentVerdict::NotCounted,
@@ -172,8 +224,8 @@ impl StepCriteria<'_> {
     /// Returns after which time an agent has joined during the step. If the leader has changed, agents without an
     /// object may only be returning from the previous one.
     fn new_after(&self) -> Option<Timestamp> {
-        if self.observed_since > self.step_started_at {
-            return Some(after(self.observed_since, self.progress_deadline.min(RETURN_PERIOD)));
+        if self.has_new_leader() {
+            return Some(after(self.observed_since, self.progress_deadline));
         }
         self.rollout.step_started_at.as_ref().map(|time| time.0)
     }

@@ -53,6 +53,10 @@ pub fn connection_settings(
         status.status = previous.status;
         status.error = previous.error;
     }
+    let reported_failure = status.failed.as_ref().filter(|failed| status.last_reported.as_ref() == Some(&failed.hash));
+    if reported_failure.is_some_and(|failed| failed.error == status.error) {
+        status.error.clear();
+    }
     (status != AgentConnectionSettings::default()).then_some(status)
 }
 
@@ -162,16 +166,16 @@ mod tests {
         let report = |hash: &[u8], state| {
             Some(Box::new(OfferReport { hash: hash.into(), state, error: "401".into(), since: MORNING }))
         };
-        for (hash, state, stays) in [
-            (&b"another"[..], OfferState::Applied, true),
-            (hash().as_bytes(), OfferState::Failed, true),
-            (hash().as_bytes(), OfferState::Applied, false),
+        for (hash, state, stays, error) in [
+            (&b"another"[..], OfferState::Applied, true, "401"),
+            (hash().as_bytes(), OfferState::Failed, true, ""),
+            (hash().as_bytes(), OfferState::Applied, false, "401"),
         ] {
             view.record.offers[OfferKind::ConnectionSettings].report = report(hash, state);
             let status = shown(&view, Some(&earlier)).expect("settings");
             assert_eq!(status.failed.is_some(), stays, "{state:?}");
             assert_eq!(status.last_reported, Some(hex::encode(hash)));
-            assert_eq!(status.error, "401");
+            assert_eq!(status.error, error, "only if `failed` does not contain it");
         }
         let error = "bad".to_owned();
         let failed = FailedOffer { hash: hash().as_bytes().to_vec(), error, at: MORNING };

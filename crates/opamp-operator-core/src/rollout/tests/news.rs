@@ -1,13 +1,15 @@
 //! Missing news is never good news, and never bad news either.
 
+use std::sync::Arc;
+
 use jiff::SignedDuration;
 use opamp_operator_api::{
     condition::ConditionStatus,
     reasons::{
         AgentReason,
-        FleetReason::{AgentsUnknown, Completed, RolledBack, RollingOut},
+        FleetReason::{AgentsUnknown, AwaitingContinue, Completed, RolledBack, RollingOut},
     },
-    rollout::RolloutVerb,
+    rollout::{RolloutCounts, RolloutVerb},
 };
 use serde_json::json;
 
@@ -77,8 +79,7 @@ fn new_leader_continues_the_soak() {
 fn new_leader_waits_for_the_members_that_the_previous_one_has_counted() {
     let (mut fleet, canary) = with_canary();
     let unheard = if canary == 19 { 0 } else { 19 };
-    fleet.agents.remove(unheard);
-    fleet.members.pop();
+    fleet.forget(unheard);
     fleet.coverage = Coverage::Partial;
     assert_eq!((fleet.run(600), fleet.having("second").len()), (AgentsUnknown, 1));
     let counts = fleet.status().agents.clone().unwrap();
@@ -187,4 +188,75 @@ fn agent_whose_attributes_the_leader_lacks_may_belong_to_any_step() {
     other.is_unknown = true;
     other.lacks_attributes = true;
     assert_eq!((fleet.run(120), fleet.rollout().step_number()), (AgentsUnknown, 1));
+}
+
+/// Returns a fleet whose two canaries have soaked for 20 of 60 s when its leader fails, and the number of one of them.
+fn with_two_canaries_and_a_new_leader() -> (SimulatedFleet, usize) {
+    let steps = json!([{"agents": 2, "soak": "60s"}, {"agents": "100%"}]);
+    let mut fleet = SimulatedFleet::with(20, &json!({"steps": steps, "progressDeadline": "120s", "maxFailures": 0}));
+    fleet.edit("second").run(30);
+    fleet.leading_since = fleet.wait(10).now;
+    let canary = fleet.having("second")[0];
+    (fleet, canary)
+}
+
+#[test]
+fn canary_that_disappears_with_the_leader_fails_the_step() {
+    let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
+    fleet.forget(canary);
+    assert_eq!((fleet.run(115), fleet.rollout().step_number()), (RollingOut, 1));
+    let expected = RolloutCounts { affected: 20, given: 2, succeeded: 1, pending: 1, failed: 0, lost: 1 };
+    assert_eq!(fleet.rollout().agents, expected);
+    assert_eq!(fleet.run(5), RolledBack);
+    assert!(fleet.message().contains("failed on 1 of 2 agents (they have not returned since the operator's leader"));
+}
+
+#[test]
+fn lost_canary_does_not_fail_while_an_unheard_replica_may_hold_it() {
+    let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
+    fleet.forget(canary);
+    fleet.coverage = Coverage::Partial;
+    assert_eq!(fleet.run(3_600), AgentsUnknown);
+}
+
+#[test]
+fn lost_canary_that_returns_just_in_time_gets_its_whole_soak() {
+    let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
+    let mut returned = fleet.forget(canary);
+    fleet.run(110);
+    returned.joined = Some(fleet.now);
+    returned.revision.as_mut().unwrap().undisturbed_since = fleet.now;
+    fleet.agents.insert(canary, Arc::new(returned));
+    fleet.members.clone_from(&fleet.agents);
+    assert_eq!((fleet.run(55), fleet.rollout().step_number()), (RollingOut, 1));
+    assert_eq!(fleet.run(20), Completed);
+}
+
+#[test]
+fn agent_that_leaves_the_fleet_long_after_a_change_of_leader_is_not_lost() {
+    let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
+    fleet.fleet.spec.rollout.steps[0] = serde_json::from_value(json!({"agents": 2, "soak": "300s"})).unwrap();
+    fleet.run(125);
+    fleet.forget(canary);
+    assert_eq!(fleet.run(200), Completed);
+}
+
+#[test]
+fn agent_that_has_succeeded_in_a_manual_step_may_disappear_with_the_leader() {
+    let steps = json!([{"agents": 2, "soak": "Manual"}, {"agents": "100%"}]);
+    let mut fleet = SimulatedFleet::with(20, &json!({"steps": steps, "maxFailures": 0}));
+    assert_eq!(fleet.edit("second").run(30), AwaitingContinue);
+    fleet.leading_since = fleet.wait(10).now;
+    fleet.forget(fleet.having("second")[0]);
+    assert_eq!(fleet.run(3_600), AwaitingContinue);
+}
+
+#[test]
+fn short_lived_agent_that_says_goodbye_to_a_new_leader_is_not_lost() {
+    let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
+    let joined = fleet.rollout().step_started_at.as_ref().map(|start| start.0);
+    let goodbye = ConditionFacts::next(None, AgentReason::AgentDisconnected, fleet.now);
+    fleet.agent(canary).joined = joined;
+    fleet.agent(canary).connected = Some(goodbye);
+    assert_eq!(fleet.run(60), Completed);
 }

@@ -132,6 +132,12 @@ impl SimulatedFleet {
         self.members.extend(self.agents.last().cloned());
     }
 
+    /// Removes an agent without a trace. The following agents get lower numbers.
+    pub fn forget(&mut self, number: usize) -> AgentFacts {
+        self.members.remove(number);
+        Arc::unwrap_or_clone(self.agents.remove(number))
+    }
+
     /// Lets an agent poll now. Its polls are 30 s apart at most.
     pub fn poll(&mut self, number: usize) {
         let (now, poll_interval) = (self.now, Some(std::time::Duration::from_secs(30)));
