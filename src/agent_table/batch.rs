@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use jiff::Timestamp;
 use opamp_operator_core::agent_facts::AgentFacts;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,11 @@ pub struct Batch {
     /// Grows with each batch of the replica, so that a delayed request cannot replace newer facts.
     pub sequence: u64,
     pub listing: Listing,
-    /// The age of the oldest change that the replica has not sent yet. It is no time, because clocks differ.
+    /// When the replica has created the batch, by the leader's clock: the time in the last receipt, plus the time since.
+    /// A batch that a partition has held up is no news when it arrives. `None` before the first receipt.
+    #[serde(default)]
+    pub created_at: Option<Timestamp>,
+    /// The age of the oldest change that the replica has not sent yet.
     pub backlog: Duration,
     /// Whether the replica is cut off, so that its agents do not get what the leader decides.
     pub is_cut_off: bool,
@@ -41,6 +46,9 @@ pub enum Listing {
 /// The answer to a batch that the leader has accepted.
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub struct Receipt {
+    /// The leader's time when it accepted the batch.
+    #[serde(default)]
+    pub accepted_at: Option<Timestamp>,
     /// What the previous replicas knew about the agents that have moved here during a rollout.
     #[serde(with = "shared_facts")]
     pub moved: Vec<Arc<AgentFacts>>,

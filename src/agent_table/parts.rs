@@ -84,7 +84,17 @@ impl ReplicaParts {
 
     /// Adds the changes of a replica.
     pub fn receive(&mut self, batch: Batch, fleets: &FleetSnapshot, now: Now) -> Result<Receipt, BatchRefusal> {
-        let Batch { replica, sequence, listing, backlog, is_cut_off, changed, with_same_attributes, removed } = batch;
+        let Batch {
+            replica,
+            sequence,
+            listing,
+            created_at,
+            backlog,
+            is_cut_off,
+            changed,
+            with_same_attributes,
+            removed,
+        } = batch;
         let known = self.parts.get(&replica);
         let is_delayed = known.is_some_and(|part| sequence <= part.sequence);
         let can_continue = known.is_some_and(|part| part.state != PartState::Gone);
@@ -103,12 +113,13 @@ impl ReplicaParts {
         part.enter(state, fleets);
         part.sequence = sequence;
         part.heard_at = now.instant;
-        part.news_until = now.wall.checked_sub(backlog).unwrap_or(Timestamp::MIN);
+        let created_at = created_at.map_or(now.wall, |created_at| created_at.min(now.wall));
+        part.news_until = created_at.checked_sub(backlog).unwrap_or(Timestamp::MIN);
 
         for facts in removed.iter().filter_map(|uid| part.agents.remove(&InstanceUid::from_wire(uid)?)) {
             self.payments.refund(&facts);
         }
-        let mut receipt = Receipt::default();
+        let mut receipt = Receipt { accepted_at: Some(now.wall), ..Receipt::default() };
         for mut facts in with_same_attributes {
             if let Some(previous) = part.agents.get(&facts.uid) {
                 Arc::make_mut(&mut facts).attributes = previous.attributes.clone();

@@ -11,6 +11,7 @@ use anyhow::Context as _;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use http::{Request, StatusCode};
 use http_body_util::BodyExt as _;
+use jiff::Timestamp;
 use opamp::InstanceUid;
 use opamp_operator_core::{agent_facts::AgentFacts, fleets::Contact};
 use opamp_server::{
@@ -96,6 +97,8 @@ struct Reporting<'a> {
     confirmed_at: &'a Mutex<Instant>,
     stalls: &'a Mutex<Stalls>,
     sent: SentAttributes,
+    /// The leader's time in its last receipt.
+    accepted_at: Option<Timestamp>,
 }
 
 impl Reporter {
@@ -104,7 +107,14 @@ impl Reporter {
         let confirmed_at = Mutex::new(now().instant);
         let stalls = Mutex::new(Stalls::new(now()));
         let sent = SentAttributes::default();
-        let reporting = Reporting { reporter: &self, sequence: 0, confirmed_at: &confirmed_at, stalls: &stalls, sent };
+        let reporting = Reporting {
+            reporter: &self,
+            sequence: 0,
+            confirmed_at: &confirmed_at,
+            stalls: &stalls,
+            sent,
+            accepted_at: None,
+        };
         let observe_stalls = async {
             loop {
                 sleep(BATCH_INTERVAL).await;
@@ -166,7 +176,8 @@ impl Reporting<'_> {
     async fn run(mut self) {
         loop {
             self.reporter.changed.clear();
-            if let Some(leader) = self.find_leader().await {
+            if let Some((leader, receipt)) = self.find_leader().await {
+                self.record_confirmation(&receipt);
                 self.reporter.leader.send_replace(Some(leader.clone()));
                 self.report_to(&leader).await;
                 self.reporter.leader.send_replace(None);
@@ -176,8 +187,9 @@ impl Reporting<'_> {
     }
 
     /// Asks all replicas to begin a listing. Only the leader agrees.
-    async fn find_leader(&mut self) -> Option<Leader> {
+    async fn find_leader(&mut self) -> Option<(Leader, Receipt)> {
         let reporter = self.reporter;
+        self.accepted_at = None;
         let replicas = reporter.table.replicas.lock().replicas(now().instant);
         let others = replicas.into_iter().filter(|replica| replica.holder != reporter.holder);
         let others = others.filter_map(|replica| Some(Leader::Other(replica.holder, replica.address?)));
@@ -188,7 +200,7 @@ impl Reporting<'_> {
         let mut answers: FuturesUnordered<_> = others.chain([Leader::This]).map(ask).collect();
         while let Some((answer, candidate)) = answers.next().await {
             match answer {
-                Ok(_) => return Some(candidate),
+                Ok(receipt) => return Some((candidate, receipt)),
                 Err(SendError::Refused) => {}
                 Err(SendError::Unreachable(error)) => {
                     tracing::debug!(?candidate, error = format!("{error:#}"), "cannot reach a replica");
@@ -202,7 +214,6 @@ impl Reporting<'_> {
     async fn report_to(&mut self, leader: &Leader) {
         let Reporter { local, changed, .. } = self.reporter;
         let began_at = now().instant;
-        *self.confirmed_at.lock() = began_at;
         changed.list(local.uids().into_iter().map(|uid| Change { uid, at: began_at }));
         self.sent = SentAttributes::default();
         let mut listing = Listing::Continues;
@@ -214,7 +225,7 @@ impl Reporting<'_> {
             batch.listing = listing;
             match self.reporter.send(leader, batch, BATCH_TIMEOUT).await {
                 Ok(receipt) => {
-                    *self.confirmed_at.lock() = now().instant;
+                    self.record_confirmation(&receipt);
                     receipt.moved.iter().for_each(|earlier| local.continue_from(earlier));
                     for uid in receipt.wanted.iter().filter_map(|uid| InstanceUid::from_wire(uid)) {
                         self.sent.forget(uid);
@@ -239,6 +250,11 @@ impl Reporting<'_> {
                 sleep(BATCH_INTERVAL).await;
             }
         }
+    }
+
+    fn record_confirmation(&mut self, receipt: &Receipt) {
+        *self.confirmed_at.lock() = now().instant;
+        self.accepted_at = receipt.accepted_at;
     }
 
     /// Returns whether to look for another leader. A new listing is expensive, so a busy leader gets more attempts.
@@ -295,10 +311,12 @@ impl Reporting<'_> {
 
     fn empty_batch(&mut self, listing: Listing) -> Batch {
         self.sequence += 1;
+        let since_receipt = now().instant.saturating_duration_since(*self.confirmed_at.lock());
         Batch {
             replica: self.reporter.holder.clone(),
             sequence: self.sequence,
             listing,
+            created_at: self.accepted_at.and_then(|accepted_at| accepted_at.checked_add(since_receipt).ok()),
             backlog: self.stalls.lock().unread_for(now()),
             is_cut_off: self.reporter.table.fleets.contact() == Contact::CutOff,
             changed: Vec::new(),

@@ -90,6 +90,7 @@ impl Leader {
             replica: holder(replica),
             sequence,
             listing,
+            created_at: Some(self.now.wall),
             backlog: Duration::ZERO,
             is_cut_off: false,
             changed,
@@ -393,10 +394,10 @@ fn attributes_travel_only_when_they_change() {
 #[test]
 fn agent_whose_attributes_do_not_fit_is_unknown_until_they_do() {
     let mut leader = Leader::listed();
-    let others: Vec<_> = (1..100).map(|number| large(leader.agent(number))).collect();
-    let removed = others.iter().map(|agent| *agent.uid.as_bytes()).collect();
-    let last = large(leader.agent(100));
-    assert!(leader.report("a", others.into_iter().chain([last.clone()])).wanted.is_empty());
+    let agents: Vec<_> = (1..=100).map(|number| large(leader.agent(number))).collect();
+    let removed = agents[..99].iter().map(|agent| *agent.uid.as_bytes()).collect();
+    let last = agents[99].clone();
+    assert!(leader.report("a", agents).wanted.is_empty());
     assert_eq!(leader.states()[99], "unknown");
     leader.wait(4).review();
 
@@ -422,4 +423,14 @@ fn time_in_which_a_replica_did_not_run_is_no_soak() {
         stalls.backdate_disconnect(&mut agent);
         assert_eq!(agent.connected.unwrap().since, START + Duration::from_secs(left), "{noticed}");
     }
+}
+
+#[test]
+fn batch_that_was_held_up_is_as_old_as_when_it_was_created() {
+    let mut leader = Leader::listed();
+    let held_up = leader.wait(1).batch("a", Listing::Complete, []);
+    leader.wait(12).report("b", []);
+    let receipt = leader.receive(held_up).unwrap();
+    assert_eq!(leader.review().until, START + Duration::from_secs(1));
+    assert_eq!(receipt.accepted_at, Some(START + Duration::from_secs(13)));
 }
