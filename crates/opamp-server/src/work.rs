@@ -98,10 +98,12 @@ impl FairQueue {
         let turn = self.turn(key).await;
         let started = Instant::now();
         let result = work();
-        drop(turn);
         if started.elapsed() > TIME_SLICE {
+            // The turn lasts, so that a thousand busy connections wait here and not in the queue of the runtime. There
+            // they would delay each step of every other task, such as the report of a failure to the leader.
             yield_now().await;
         }
+        drop(turn);
         result
     }
 
@@ -168,6 +170,24 @@ mod tests {
         let mut clients: Vec<_> = (0..100).map(|number| ("shop", number.to_string())).collect();
         clients.push(("bank", "quiet".into()));
         assert_eq!(order(clients).await[1], ("bank", "quiet".into()));
+    }
+
+    #[tokio::test]
+    async fn other_task_does_not_wait_behind_all_busy_clients() {
+        let queue = FairQueue::new(Concurrency { client: 1, namespace: 2, total: 2 });
+        let turns = Arc::new(Mutex::new(0));
+        for client in 0..100 {
+            let (queue, turns) = (queue.clone(), Arc::clone(&turns));
+            let long_work = move || {
+                let started = Instant::now();
+                while started.elapsed() <= TIME_SLICE {}
+                *turns.lock() += 1;
+            };
+            tokio::spawn(async move { queue.run(ShareKey::of(&client.to_string(), Some("shop")), long_work).await });
+        }
+        let turns_before = tokio::spawn(async move { *turns.lock() }).await.unwrap();
+        // tokio may wake tasks that have yielded before it reaches the end of its queue.
+        assert!(turns_before < 10, "{turns_before} turns came first");
     }
 
     #[tokio::test]

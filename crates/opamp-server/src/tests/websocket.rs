@@ -363,6 +363,31 @@ async fn pong_that_waits_behind_a_slow_push_still_counts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn peer_that_does_not_read_gets_the_work_for_one_write() {
+    let mut harness = Harness::new(Limits::default());
+    let (mut client, _) = harness.reported().await;
+    *harness.agents.tail.lock() = Some(vec![7; 1 << 20].into());
+    client.write(&frame(0x82, b"\0report").repeat(100)).await;
+    harness.emptied_in_time().await;
+    let mut received = 0;
+    while let AgentsCall::Received(..) = harness.next().await {
+        received += 1;
+    }
+    assert_eq!(received, 16);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replies_of_a_turn_come_before_its_close_frame() {
+    let mut harness = Harness::new(Limits::default());
+    let (mut client, _) = harness.reported().await;
+    let continuation_without_start = frame(0x80, b"?");
+    client.write(&[frame(0x82, b"\0first"), frame(0x82, b"\0second"), continuation_without_start].concat()).await;
+    assert_eq!(client.message().await, "re: first");
+    assert_eq!(client.message().await, "re: second");
+    assert_eq!(client.receive().await, Frame::Close(Some(1002)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn message_that_waits_behind_a_slow_reply_does_not_time_out() {
     let mut harness = Harness::new(Limits::default());
     let (mut client, _) = harness.reported().await;

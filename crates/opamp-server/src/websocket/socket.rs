@@ -10,7 +10,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _};
 use opamp::{
     frame::HEADER,
@@ -48,6 +48,10 @@ const SHORT_MESSAGE_BYTES: usize = 256;
 /// tungstenite does not return between the fragments of a message. After this many, the socket interrupts it, so that
 /// a flood of empty fragments counts towards the message rate.
 const FRAGMENTS_PER_CALL: u32 = 64;
+
+/// How many messages share one write. A write costs as much as deciding about an agent, and tokio passes at most 64
+/// pieces to it.
+pub const MESSAGES_PER_WRITE: usize = 16;
 
 /// An open WebSocket.
 pub struct Socket<S>(Box<WebSocketStream<TrackedStream<S>>>);
@@ -163,7 +167,7 @@ impl<S: Stream> Socket<S> {
     /// Sends an OpAMP message with its header, as one frame (WS-01, WS-02).
     pub async fn send(&mut self, message: Outbound) -> Result<(), Error> {
         if message.size() > SHORT_MESSAGE_BYTES {
-            return Box::pin(self.send_without_copy(message)).await;
+            return Box::pin(self.send_all(vec![message])).await;
         }
         let mut payload = Vec::with_capacity(1 + message.size());
         payload.push(HEADER);
@@ -171,24 +175,35 @@ impl<S: Stream> Socket<S> {
         self.0.send(Message::Binary(payload.into())).await
     }
 
-    /// Writes the frame past tungstenite's buffer. Otherwise an offer of a megabyte, which ten thousand agents share,
-    /// would be copied for each of them, and stay until the slowest has read it.
-    async fn send_without_copy(&mut self, message: Outbound) -> Result<(), Error> {
-        let mut start = Vec::new();
-        let header = FrameHeader { opcode: OpCode::Data(Data::Binary), ..FrameHeader::default() };
-        header.format(1 + message.size() as u64, &mut start)?;
-        start.push(HEADER);
-
+    /// Sends messages with as few writes as possible. They bypass tungstenite's buffer. Otherwise an offer of a
+    /// megabyte, which ten thousand agents share, would be copied for each of them, and stay until the slowest has
+    /// read it.
+    pub async fn send_all(&mut self, messages: Vec<Outbound>) -> Result<(), Error> {
         self.0.flush().await?;
-        let stream = &mut self.0.get_mut().stream;
-        stream.write_all_buf(&mut Bytes::from(start).chain(message)).await?;
-        Ok(stream.flush().await?)
+        for messages in messages.chunks(MESSAGES_PER_WRITE) {
+            self.0.get_mut().stream.write_all_buf(&mut frames(messages)?).await?;
+        }
+        Ok(self.0.get_mut().stream.flush().await?)
     }
 
     /// Returns the byte stream, and frees everything else.
     pub fn into_stream(self) -> S {
         self.0.into_inner().stream
     }
+}
+
+/// Returns one frame for each message, without copying their bytes.
+fn frames(messages: &[Outbound]) -> Result<Outbound, Error> {
+    let mut frames = Outbound::from(Bytes::new());
+    for message in messages {
+        let mut start = Vec::new();
+        let header = FrameHeader { opcode: OpCode::Data(Data::Binary), ..FrameHeader::default() };
+        header.format(1 + message.size() as u64, &mut start)?;
+        start.push(HEADER);
+        frames.tail.extend([start.into(), message.head.clone()]);
+        frames.tail.extend_from_slice(&message.tail);
+    }
+    Ok(frames)
 }
 
 impl<S> TrackedStream<S> {

@@ -1,10 +1,11 @@
 //! The task of one WebSocket, from its upgrade to its end. It handles one event at a time, and writes all replies before
-//! it reads again. So it does no work for a peer that does not read. While it handles an event, only two timeouts can
-//! end it: that of each write, and that after [`Connection::close`].
+//! it waits for the next. So it does little work for a peer that does not read. While it handles an event, only two
+//! timeouts can end it: that of each write, and that after [`Connection::close`].
 
-use std::{io, pin::pin, sync::Arc};
+use std::{io, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use opamp::{
     frame::{HEADER, strip_header},
     memory::Reservation,
@@ -20,7 +21,7 @@ use tokio_tungstenite::tungstenite::{self, Message, protocol::CloseFrame};
 
 use super::{
     deadlines::{Deadlines, Due},
-    socket::{ReceiveError, Received, Socket},
+    socket::{MESSAGES_PER_WRITE, ReceiveError, Received, Socket},
 };
 use crate::{
     agents::{ConnectionAction, Exchange},
@@ -47,6 +48,9 @@ const HEARTBEAT_BYTES: usize = 125;
 /// How many messages a WebSocket reads before it pushes more. Answers come first, because they may stop a rollout. The
 /// limit keeps a client that never pauses from delaying its pushes forever.
 const READS_BEFORE_PUSH: u8 = 64;
+
+/// A turn takes no further message after this time.
+const TURN_TIME: Duration = Duration::from_millis(1);
 
 /// What a client holds once it may open a WebSocket.
 pub struct Admission {
@@ -198,7 +202,10 @@ impl WebSocket {
             let pending = || self.shared.agents.pending_messages(&self.connection, now());
             let started = now().instant;
             let exchange = self.shared.turns.run(self.connection.share, pending).await;
-            self.apply(exchange, socket).await?;
+            let mut messages = Vec::new();
+            let outcome = self.apply(exchange, &mut messages);
+            socket.send_all(messages).await?;
+            outcome?;
             if self.connection.is_woken() {
                 // Other connections may have answers to read before this one pushes more.
                 yield_now().await;
@@ -217,14 +224,14 @@ impl WebSocket {
 
     async fn receive<S: Stream>(&mut self, received: Received, socket: &mut Socket<S>) -> Result<(), Closure> {
         let now = now();
-        self.reads_since_signal = self.reads_since_signal.saturating_add(1);
         self.count(&received, socket, now);
         let Some(message) = received.message else { return Ok(()) };
         // A client that sends without waiting for the replies must take turns with the others.
         if socket.is_drained()
             && let Some(reply) = self.acknowledge_heartbeat(&message, now)
         {
-            return self.send(reply, socket).await;
+            self.count_sent(&reply);
+            return Ok(socket.send(reply).await?);
         }
         let is_data = message.is_binary();
         Box::pin(self.receive_in_turn(message, socket)).await?;
@@ -238,6 +245,7 @@ impl WebSocket {
 
     /// Updates the traffic, the message rate and the deadlines.
     fn count<S: Stream>(&mut self, received: &Received, socket: &Socket<S>, now: Now) {
+        self.reads_since_signal = self.reads_since_signal.saturating_add(1);
         self.shared.websocket_traffic.received(received.bytes);
         self.deadlines.heard(now.instant);
 
@@ -268,15 +276,49 @@ impl WebSocket {
 
     async fn receive_in_turn<S: Stream>(&mut self, message: Message, socket: &mut Socket<S>) -> Result<(), Closure> {
         let shared = Arc::clone(&self.shared);
-        let exchange = shared.turns.run(self.connection.share, || self.decide(&message)).await?;
-        // It keeps tungstenite's buffer alive.
-        drop(message);
-        socket.flush().await?;
-        self.apply(exchange, socket).await
+        let mut replies = Vec::new();
+        let outcome = shared.turns.run(self.connection.share, || self.take_turn(message, socket, &mut replies)).await;
+        // No message may follow the answer to a Close frame, which tungstenite has already queued.
+        if !matches!(outcome, Err(Closure::ByPeer | Closure::Lost)) {
+            socket.send_all(replies).await?;
+        }
+        outcome
+    }
+
+    /// Decides about a message, and about those that have arrived with it. A gateway sends many at once, and a turn
+    /// and a write for each would cost as much as the decisions.
+    fn take_turn<S: Stream>(
+        &mut self,
+        mut message: Message,
+        socket: &mut Socket<S>,
+        replies: &mut Vec<Outbound>,
+    ) -> Result<(), Closure> {
+        let end = now().instant + TURN_TIME;
+        loop {
+            let exchange = self.decide(&message)?;
+            self.apply(exchange, replies)?;
+            if !message.is_binary() || self.deadlines.pause.is_some() {
+                return Ok(());
+            }
+            let now = now();
+            if replies.len() >= MESSAGES_PER_WRITE || now.instant >= end {
+                return Ok(());
+            }
+            // It keeps tungstenite's buffer alive.
+            drop(message);
+            let Some(received) = socket.receive().now_or_never() else { return Ok(()) };
+            let received = received.map_err(|error| self.closure_after(&error))?;
+            self.count(&received, socket, now);
+            let Some(next) = received.message else { return Ok(()) };
+            message = next;
+        }
     }
 
     /// Returns the answer to a message or a control frame.
     fn decide(&mut self, message: &Message) -> Result<Exchange, Closure> {
+        if let Some(reply) = self.acknowledge_heartbeat(message, now()) {
+            return Ok(Exchange { send: vec![reply], ..Exchange::default() });
+        }
         match message {
             Message::Binary(message) => without_stalling(message.len(), || self.receive_binary(message)),
             Message::Text(_) => Ok(self.reject(&Violation::NotBinary)),
@@ -307,8 +349,8 @@ impl WebSocket {
         exchange
     }
 
-    /// Sends the messages of an exchange. Fails afterwards if the WebSocket must close.
-    async fn apply<S: Stream>(&mut self, exchange: Exchange, socket: &mut Socket<S>) -> Result<(), Closure> {
+    /// Adds the messages of an exchange to `outgoing`. Fails if the WebSocket must close after they are sent.
+    fn apply(&mut self, exchange: Exchange, outgoing: &mut Vec<Outbound>) -> Result<(), Closure> {
         let Exchange { send, instance_uid, violation, then } = exchange;
         if instance_uid.is_some() && violation.is_none() {
             self.unreported = None;
@@ -319,7 +361,8 @@ impl WebSocket {
         }
         let has_too_many_violations = violation.is_some() && self.violations.record(now().instant);
         for message in send {
-            self.send(message, socket).await?;
+            self.count_sent(&message);
+            outgoing.push(message);
         }
         if has_too_many_violations {
             return Err(Closure::ByServer(CloseReason::MalformedMessages));
@@ -330,10 +373,9 @@ impl WebSocket {
         }
     }
 
-    async fn send<S: Stream>(&self, message: Outbound, socket: &mut Socket<S>) -> Result<(), Closure> {
+    fn count_sent(&self, message: &Outbound) {
         self.shared.websocket_traffic.messages_sent.inc();
         self.shared.websocket_traffic.sent(message.size());
-        Ok(socket.send(message).await?)
     }
 
     /// Returns how the WebSocket ends after this error, and counts the row of the conformance matrix that it violates.
