@@ -1,10 +1,13 @@
 //! Updates agents when a fleet, an Agent object, a certificate or a credential changes, and when a deadline
 //! expires.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use opamp::{InstanceUid, session::SILENCE_LIMIT};
-use opamp_operator_core::agent_summary::AgentSummary;
+use opamp_operator_core::{
+    agent_summary::AgentSummary,
+    fleets::{FleetSnapshot, threshold_change::ThresholdChange},
+};
 use opamp_server::{CloseReason, now};
 use tokio::{
     sync::broadcast::error::RecvError,
@@ -71,6 +74,7 @@ impl Bridge {
     /// Follows changes that can affect offers, and all deadlines.
     async fn follow_offers(&self) {
         let mut generation = self.parts.fleet_cache.generation();
+        let mut fleets = self.parts.fleet_cache.load();
         let mut trust = self.parts.trust.subscribe_to_changes();
         let mut server_certificate = self.parts.listener.subscribe();
         let mut sweep = interval(SWEEP_INTERVAL);
@@ -78,8 +82,8 @@ impl Bridge {
         loop {
             tokio::select! {
                 Ok(()) = generation.changed() => {
-                    self.connections.all().iter().for_each(|connection| connection.wake());
-                    self.reconcile_all().await;
+                    let previous = mem::replace(&mut fleets, self.parts.fleet_cache.load());
+                    self.follow_fleets(&previous, &fleets).await;
                 }
                 Ok(()) = trust.changed() => self.reconcile_all().await,
                 // Offers contain the CAs of the server. An agent that does not know a new CA cannot reconnect.
@@ -92,6 +96,17 @@ impl Bridge {
                 }
             }
         }
+    }
+
+    /// Updates the agents that may get something else from the new fleets.
+    async fn follow_fleets(&self, previous: &FleetSnapshot, fleets: &FleetSnapshot) {
+        let change = ThresholdChange::between(previous, fleets);
+        in_batches(self.agents.uids(), |uid| {
+            if change.as_ref().is_none_or(|change| change.concerns(&uid)) {
+                self.reconcile(uid);
+            }
+        })
+        .await;
     }
 
     /// Updates an agent whose object has changed. If it was denied, also updates all who use its certificate.

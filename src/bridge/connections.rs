@@ -50,8 +50,6 @@ struct ConnectionState {
     connection: Arc<Connection>,
     /// The agents on this connection, in ascending order.
     agents: SmallVec<[InstanceUid; 1]>,
-    /// The generation of the fleets when the offers of all these agents were last checked.
-    generation: u64,
     due: Option<Box<PendingPushes>>,
 }
 
@@ -116,12 +114,7 @@ impl Connections {
         }
         let mut open = self.open.lock();
         let state = open.entry(connection.id).or_insert_with(|| {
-            Box::new(ConnectionState {
-                connection: Arc::clone(connection),
-                agents: SmallVec::new(),
-                generation: 0,
-                due: None,
-            })
+            Box::new(ConnectionState { connection: Arc::clone(connection), agents: SmallVec::new(), due: None })
         });
         match state.agents.binary_search(&uid) {
             Ok(_) => AgentRegistration::AlreadyPresent,
@@ -171,17 +164,12 @@ impl Connections {
         });
     }
 
-    /// Takes the pending pushes of a connection. If the fleets have a new generation, the offers of all agents must be
-    /// checked, otherwise only those of the agents that were passed to [`Self::wake`]. A gateway may be woken for each
-    /// of its thousand agents. If more than [`PUSHES_PER_TURN`] are due, wakes the connection again for the others.
-    pub fn take_due(&self, connection: ConnectionId, generation: u64) -> PendingPushes {
+    /// Takes the pending pushes of a connection. A gateway may be woken for each of its thousand agents. If more than
+    /// [`PUSHES_PER_TURN`] are due, wakes the connection again for the others.
+    pub fn take_due(&self, connection: ConnectionId) -> PendingPushes {
         let mut open = self.open.lock();
         let Some(state) = open.get_mut(&connection) else { return PendingPushes::default() };
         let mut due = state.due.take().map(|due| *due).unwrap_or_default();
-        if state.generation != generation {
-            state.generation = generation;
-            due.agents = state.agents.iter().copied().collect();
-        }
         if due.agents.len() <= PUSHES_PER_TURN {
             return due;
         }
@@ -276,18 +264,18 @@ mod tests {
         let uid = InstanceUid::generate();
         let outbound = || Outbound::from(Bytes::from_static(b"x"));
         connections.queue_message(socket.id, outbound());
-        assert_eq!(connections.take_due(socket.id, 0).outbox.len(), 0, "not before its first message");
+        assert_eq!(connections.take_due(socket.id).outbox.len(), 0, "not before its first message");
         let _ = connections.add_agent(&socket, uid);
         assert_eq!(connections.single_agent(socket.id), Some(uid));
         connections.queue_message(socket.id, outbound());
-        assert_eq!(connections.take_due(socket.id, 0).outbox.len(), 1);
-        assert_eq!(connections.take_due(socket.id, 0).outbox.len(), 0);
+        assert_eq!(connections.take_due(socket.id).outbox.len(), 1);
+        assert_eq!(connections.take_due(socket.id).outbox.len(), 0);
         assert_eq!(connections.remove_connection(socket.id), [uid]);
         assert!(connections.all().is_empty());
     }
 
     #[test]
-    fn take_due_returns_woken_agents_and_all_agents_after_a_fleet_change() {
+    fn take_due_returns_each_woken_agent_once() {
         let connections = Connections::default();
         let gateway = connection(1);
         let mut uids: Vec<_> = (0..8).map(|_| InstanceUid::generate()).collect();
@@ -295,28 +283,26 @@ mod tests {
         for uid in &uids {
             let _ = connections.add_agent(&gateway, *uid);
         }
-        let due = |generation| Vec::from_iter(connections.take_due(gateway.id, generation).agents);
-        assert_eq!(due(1), uids, "the first call");
-        assert_eq!(due(1), []);
         for uid in [uids[7], uids[2], uids[7]] {
             connections.wake(gateway.id, uid);
         }
-        assert_eq!(due(1), [uids[2], uids[7]]);
-        connections.wake(gateway.id, uids[3]);
-        assert_eq!(due(2), uids, "each once");
-        assert_eq!(due(2), []);
+        let due = || Vec::from_iter(connections.take_due(gateway.id).agents);
+        assert_eq!(due(), [uids[2], uids[7]]);
+        assert_eq!(due(), []);
     }
 
     #[test]
-    fn agents_of_a_gateway_take_turns_even_if_the_fleets_change_all_the_time() {
+    fn agents_of_a_gateway_take_turns_even_if_all_are_woken_again_and_again() {
         let connections = Connections::default();
         let gateway = connection(1);
         for _ in 0..24 {
             let _ = connections.add_agent(&gateway, InstanceUid::generate());
         }
         let mut served = BTreeSet::new();
-        for generation in 1..=3 {
-            let due = connections.take_due(gateway.id, generation).agents;
+        for _ in 0..3 {
+            connections.agents(gateway.id).into_iter().for_each(|uid| connections.wake(gateway.id, uid));
+            gateway.take_wake();
+            let due = connections.take_due(gateway.id).agents;
             assert_eq!((due.len(), gateway.take_wake()), (8, true));
             served.extend(due);
         }

@@ -91,7 +91,7 @@ impl Agents for Bridge {
 
     fn pending_messages(&self, connection: &Arc<Connection>, _now: Now) -> Exchange {
         let client = AgentClient::of(connection);
-        let due = self.connections.take_due(connection.id, self.parts.fleet_cache.load().generation());
+        let due = self.connections.take_due(connection.id);
         let mut send = due.outbox;
         for uid in due.agents {
             let Some(agent) = self.agents.find(uid) else { continue };

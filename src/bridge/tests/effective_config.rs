@@ -187,12 +187,14 @@ fn fleet_that_starts_to_store_texts_requests_them_once() {
     let mut bench = Bench::start("Hash");
     bench.says(Some("a: b"));
     bench.fleet_cache.publish(vec![fleet("Stored")]);
+    bench.bridge.reconcile(bench.uid);
     assert_eq!(bench.is_due(), FULL_STATE);
     assert_eq!(bench.is_due(), 0);
     assert_eq!(bench.says(None), 0, "the delay has not passed");
     assert_eq!(bench.says(Some("a: b")), 0);
     assert!(bench.waits());
     bench.fleet_cache.publish(vec![fleet("None")]);
+    bench.bridge.reconcile(bench.uid);
     assert_eq!(bench.is_due(), 0);
     assert_eq!(bench.shown(), EffectiveConfigView::None);
 }

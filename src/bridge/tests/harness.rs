@@ -323,12 +323,17 @@ impl Socket {
     /// Returns the messages that were pushed since the last call. There are none if the task of the connection was not
     /// woken.
     pub(super) fn pushed(&self) -> Vec<ServerToAgent> {
-        if self.connection.take_wake() { self.due() } else { Vec::new() }
+        if !self.connection.take_wake() {
+            return Vec::new();
+        }
+        decoded(self.bridge.pending_messages(&self.connection, now()))
     }
 
-    /// Returns the messages that are due now, as after a change of a fleet.
+    /// Returns the messages that are due now, whether or not the bridge has noticed that yet.
     pub(super) fn due(&self) -> Vec<ServerToAgent> {
-        decoded(self.bridge.pending_messages(&self.connection, now()))
+        let connections = &self.bridge.connections;
+        connections.agents(self.connection.id).into_iter().for_each(|uid| connections.wake(self.connection.id, uid));
+        self.pushed()
     }
 
     /// Returns whether the server has pinged the client since the last call.

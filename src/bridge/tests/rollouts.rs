@@ -55,6 +55,27 @@ async fn step_writes_only_the_agents_whose_revision_changes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn step_decides_only_about_the_agents_that_it_adds() {
+    let mut fleets = rolling(2, 2, Threshold::NONE);
+    let replica = Replica::alone(fleets.clone());
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    agent.join(&socket);
+    replica.settled().await;
+    let decisions = || replica.bridge.agents.inspect(agent.uid, |state| state.version());
+    for (threshold, is_added) in [(Threshold::Below(1), false), (MOST, true), (Threshold::All, false)] {
+        let Offering::Revisions(revisions) = &mut fleets[0].offering else { panic!("no revisions") };
+        revisions.threshold = threshold;
+        revisions.rollout_epoch += 1;
+        let before = decisions();
+        replica.publish(fleets.clone());
+        advance(Duration::from_millis(10)).await;
+        assert_eq!(decisions() != before, is_added, "{threshold}");
+        assert_eq!(socket.pushed().len(), usize::from(is_added), "{threshold}");
+        replica.settled().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_attempt_offers_failed_content_once_more() {
     let replica = Replica::alone(rolling(2, 3, Threshold::All));
     let (socket, mut agent) = (replica.open(), Agent::new());

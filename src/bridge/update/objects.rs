@@ -35,6 +35,9 @@ impl AgentUpdate<'_> {
         }
         self.refresh();
         self.enforce_admission();
+        if matches!(self.state.session.channel(), Some(Channel::WebSocket(_))) {
+            self.needs_push |= self.request_missing_effective_config();
+        }
     }
 
     /// Takes the agent's object from the cache, and acts on what has changed in it.

@@ -22,6 +22,7 @@ pub mod credentials;
 pub mod fleet;
 pub mod offers;
 pub mod plan;
+pub mod threshold_change;
 mod warnings;
 
 pub use assignment::{
