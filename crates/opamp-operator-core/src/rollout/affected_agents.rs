@@ -1,7 +1,11 @@
 //! Finds the members whose offer differs between two revisions. Only they take part in a rollout. Otherwise, agents
 //! that get nothing new could prove a change for the others.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    mem,
+    sync::Arc,
+};
 
 use opamp::{
     InstanceUid, memory::MemoryAccount, messages::AgentCapabilities as Capability, reports::Attributes, text::shorten,
@@ -107,21 +111,24 @@ impl RevisionComparison {
 
     /// Returns the affected members in the same order.
     pub fn affected(&mut self, members: &[Arc<AgentFacts>], fleet_uid: &str) -> Vec<AffectedAgent> {
-        // Only the results of current members are put back.
-        let mut known = std::mem::take(&mut self.files);
-        self.files.reserve(members.len());
         if self.fleet_uid != fleet_uid {
             self.fleet_uid = fleet_uid.into();
-            known.values_mut().for_each(|files| files.bucket = None);
+            self.files.values_mut().for_each(|files| files.bucket = None);
         }
+        if self.files.len() > members.len() {
+            let current: HashSet<_> = members.iter().map(|agent| agent.uid).collect();
+            self.files.retain(|uid, _| current.contains(uid));
+        }
+        // Rendering needs the rest of `self`.
+        let mut known = mem::take(&mut self.files);
         let changed_sections = self.changed_sections();
         let update = self.update.hash().short();
         let mut affected = Vec::new();
         for agent in members.iter().filter(|agent| !agent.is_pending) {
-            let mut files = match known.remove(&agent.uid) {
-                Some(files) if files.attributes == agent.attributes => files,
-                Some(_) | None => self.compare_files(agent),
-            };
+            let files = known.entry(agent.uid).or_insert_with(|| self.compare_files(agent));
+            if files.attributes != agent.attributes {
+                *files = self.compare_files(agent);
+            }
             let gets_files = agent.accepts_remote_config() && files.is_changed;
             let gets_settings = changed_sections.iter().any(|section| agent.capabilities.has(*section));
             let may_be_affected = agent.lacks_attributes && agent.is_unknown;
@@ -133,8 +140,8 @@ impl RevisionComparison {
                     error: if gets_files { files.error.clone() } else { None },
                 });
             }
-            self.files.insert(agent.uid, files);
         }
+        self.files = known;
         // No memory account pays for these files.
         self.last_files.clear();
         affected
