@@ -28,10 +28,17 @@ pub(super) fn search(overview: &Overview, selection: &ViewerSelection) -> Markup
 }
 
 fn contains(cell @ AgentCell { agent, state, .. }: &AgentCell, text: &str) -> bool {
-    let attributes = ["host.name", "service.name", "service.version"].map(|key| agent.attributes.get(key));
-    let names = attributes.into_iter().chain([agent.pod.as_deref(), agent.fleet.as_deref()]).flatten();
-    names.chain([cell.error(), state.into()]).any(|it| it.to_lowercase().contains(text))
-        || agent.uid.to_string().starts_with(text)
+    let attribute = |key| agent.attributes.get(key);
+    let texts = [
+        attribute("host.name"),
+        attribute("service.name"),
+        attribute("service.version"),
+        agent.pod.as_deref(),
+        agent.fleet.as_deref(),
+        Some(cell.error()),
+        Some(state.into()),
+    ];
+    texts.into_iter().flatten().any(|it| it.to_lowercase().contains(text)) || agent.uid.to_string().starts_with(text)
 }
 
 /// Renders the page of the table that contains this row, or the last page.
