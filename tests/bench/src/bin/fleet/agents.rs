@@ -36,8 +36,8 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// The time between an offer and its result.
 const APPLY_TIME: Duration = Duration::from_secs(1);
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-/// The version that all agents refuse, except the first one that gets it.
-pub const REFUSED_VERSION: &str = "bad";
+/// All agents refuse a version that begins like this, except the first one that gets it.
+const REFUSED: &str = "bad";
 
 /// What the agents have done. The fleet's status is compared with it.
 #[derive(Default)]
@@ -51,12 +51,18 @@ pub struct Truth {
     pub complete_at: Option<Instant>,
     /// When agents have reported a version as applied, in ascending order.
     pub applied: BTreeMap<String, Vec<Instant>>,
-    pub first_refusal: Option<Instant>,
-    pub last_refused_offer: Option<Instant>,
-    /// When each replica has made its first other offer after the first refusal.
-    pub first_rollback: BTreeMap<SocketAddr, Instant>,
+    pub refusals: Refusals,
     /// Makes every hundredth agent change its health.
     pub health_change: watch::Sender<()>,
+}
+
+/// What has happened to a version that the agents refuse.
+#[derive(Default)]
+pub struct Refusals {
+    pub first: Option<Instant>,
+    pub last_offer: Option<Instant>,
+    /// When each replica has made its first other offer after the first refusal.
+    pub first_rollback: BTreeMap<SocketAddr, Instant>,
 }
 
 struct Agent {
@@ -243,16 +249,16 @@ impl Truth {
     }
 
     fn record_offer(&mut self, version: &str, replica: SocketAddr) {
-        if version == REFUSED_VERSION {
-            self.last_refused_offer = Some(Instant::now());
-        } else if self.first_refusal.is_some() {
-            self.first_rollback.entry(replica).or_insert_with(Instant::now);
+        if version.starts_with(REFUSED) {
+            self.refusals.last_offer = Some(Instant::now());
+        } else if self.refusals.first.is_some() {
+            self.refusals.first_rollback.entry(replica).or_insert_with(Instant::now);
         }
     }
 
     fn apply(&mut self, version: String) -> RemoteConfigStatuses {
-        if version == REFUSED_VERSION && self.applied.contains_key(&version) {
-            self.first_refusal.get_or_insert_with(Instant::now);
+        if version.starts_with(REFUSED) && self.applied.contains_key(&version) {
+            self.refusals.first.get_or_insert_with(Instant::now);
             return RemoteConfigStatuses::Failed;
         }
         self.applied.entry(version).or_default().push(Instant::now());

@@ -29,7 +29,7 @@ impl Cluster {
             "selector": {},
             "enrollment": {"methods": ["Anonymous"]},
             "remoteConfigs": [{"name": "base"}],
-            "rollout": {"steps": steps, "maxFailures": 0},
+            "rollout": {"steps": steps},
         }});
         self.fleets().patch("edge", &parameters, &Patch::Apply(fleet)).await?;
         let body = format!("version: {version}\npadding: {}", "x".repeat(2_000));

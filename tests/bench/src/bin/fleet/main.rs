@@ -6,14 +6,14 @@ mod agents;
 mod cluster;
 mod replicas;
 
-use std::{cell::RefCell, fs::File, path::PathBuf, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::RefCell, fs::File, mem, path::PathBuf, rc::Rc, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Parser;
 use opamp_operator_api::{agent_fleet::AgentFleetStatus, rollout::RolloutPhase};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::{
     task::{LocalSet, spawn_local},
     time::{Instant, sleep},
@@ -21,7 +21,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use self::{
-    agents::{Gateway, HEARTBEAT_INTERVAL, REFUSED_VERSION, Truth},
+    agents::{Gateway, HEARTBEAT_INTERVAL, Truth},
     cluster::{Cluster, SOAK},
     replicas::{Replica, ReplicaCommand},
 };
@@ -66,6 +66,10 @@ async fn wait_until(what: &str, mut is_done: impl AsyncFnMut() -> anyhow::Result
         sleep(CHECK_INTERVAL).await;
     }
     Ok(())
+}
+
+fn default_steps() -> [Value; 5] {
+    [json!(1), json!("1%"), json!("10%"), json!("50%"), json!("100%")]
 }
 
 fn print_seconds(name: &str, time: Duration) {
@@ -151,13 +155,13 @@ impl Benchmark {
     }
 
     async fn idle(&self) -> anyhow::Result<()> {
-        // A write that waits for the result of an offer is not in the queue yet.
-        for _ in 0..2 {
-            for replica in &self.replicas {
-                let is_written = async || Ok(replica.has_sample("opamp_operator_agent_writes_waiting 0").await);
-                wait_until("all objects are written", is_written).await?;
-            }
-            sleep(SOAK).await;
+        for replica in &self.replicas {
+            let is_written = async || Ok(replica.has_sample("opamp_operator_agent_writes_waiting 0").await);
+            wait_until("all objects are written", is_written).await?;
+        }
+        for replica in &self.replicas {
+            let is_written = async || Ok(replica.has_sample("opamp_operator_agent_writes_in_flight 0").await);
+            wait_until("all writes have ended", is_written).await?;
         }
         let before = self.cluster.writes().await?;
         sleep(HEARTBEAT_INTERVAL).await;
@@ -166,7 +170,7 @@ impl Benchmark {
     }
 
     async fn good_rollout(&self) -> anyhow::Result<()> {
-        let steps = [json!(1), json!("1%"), json!("10%"), json!("50%"), json!("100%")];
+        let steps = default_steps();
         let leader = &self.replicas[self.find(Role::Leader).await?];
         let before = self.cluster.status().await?.current_revision;
         let (start, cpu_time) = (Instant::now(), leader.cpu_time()?);
@@ -187,18 +191,16 @@ impl Benchmark {
         Ok(())
     }
 
-    /// Half of the agents get an update that they refuse. A replica has certainly stopped once it takes it back.
-    async fn refused_rollout(&self) -> anyhow::Result<()> {
-        self.cluster.roll_out(REFUSED_VERSION, &[json!(1), json!("50%"), json!("100%")]).await?;
-        wait_until("all replicas roll back", async || {
-            Ok(self.truth.borrow().first_rollback.len() == self.replicas.len())
-        })
-        .await?;
+    /// The agents of the second step refuse the update. A replica has certainly stopped once it takes it back.
+    async fn refused_rollout(&self, version: &str, steps: &[Value], name: &str) -> anyhow::Result<()> {
+        self.cluster.roll_out(version, steps).await?;
+        wait_until("a replica rolls back", async || Ok(!self.truth.borrow().refusals.first_rollback.is_empty()))
+            .await?;
         self.wait_for_true_counters().await?;
-        let truth = self.truth.borrow();
-        let first_refusal = truth.first_refusal.context("no agent has refused")?;
-        let end = truth.first_rollback.values().chain(&truth.last_refused_offer).max().context("no offer")?;
-        print_seconds("first refusal, until no replica offers the update", *end - first_refusal);
+        let refusals = mem::take(&mut self.truth.borrow_mut().refusals);
+        let first_refusal = refusals.first.context("no agent has refused")?;
+        let end = refusals.first_rollback.into_values().chain(refusals.last_offer).max().context("no offer")?;
+        print_seconds(name, end - first_refusal);
         Ok(())
     }
 
@@ -258,7 +260,9 @@ async fn measure(arguments: &Arguments) -> anyhow::Result<()> {
     benchmark.idle().await?;
     benchmark.change_health().await?;
     benchmark.good_rollout().await?;
-    benchmark.refused_rollout().await?;
+    benchmark.refused_rollout("bad", &default_steps(), "first refusal, until no replica offers the update").await?;
+    let leap = [json!(1), json!("50%"), json!("100%")];
+    benchmark.refused_rollout("bad-for-half", &leap, "the same if the second step is for half of all agents").await?;
     benchmark.kill(Role::Follower).await?;
     benchmark.kill(Role::Leader).await?;
     benchmark.note_memory()?;
