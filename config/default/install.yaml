@@ -1371,9 +1371,9 @@ spec:
                         type: integer
                       lost:
                         description: |-
-                          Agents that a previous leader has counted in this step, and of which no
-                          replica and no object knows. They are pending, and fail unless they
-                          return within `progressDeadline`.
+                          Agents that have disappeared from this step while the leader changed.
+                          They are pending, and fail unless they return within
+                          `progressDeadline`.
                         format: int64
                         minimum: 0
                         type: integer
@@ -1415,6 +1415,13 @@ spec:
                     format: int64
                     minimum: 0
                     type: integer
+                  leaderSince:
+                    description: |-
+                      Identifies the last leader that has counted `agents` with news of all of
+                      them: the time of its election. If another leader finds fewer agents in
+                      the step, they are `lost`.
+                    format: date-time
+                    type: string
                   phase:
                     description: |-
                       The state of the rollout.

@@ -236,6 +236,11 @@ pub struct RolloutStatus {
     /// When the step began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step_started_at: Option<Time>,
+    /// Identifies the last leader that has counted `agents` with news of all of
+    /// them: the time of its election. If another leader finds fewer agents in
+    /// the step, they are `lost`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader_since: Option<Time>,
     /// The number of failed agents that a user has accepted with `continue` or
     /// `promote`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -296,9 +301,9 @@ pub struct RolloutCounts {
     /// Agents on which the update has failed.
     #[schemars(range(min = 0))]
     pub failed: i64,
-    /// Agents that a previous leader has counted in this step, and of which no
-    /// replica and no object knows. They are pending, and fail unless they
-    /// return within `progressDeadline`.
+    /// Agents that have disappeared from this step while the leader changed.
+    /// They are pending, and fail unless they return within
+    /// `progressDeadline`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub lost: i64,

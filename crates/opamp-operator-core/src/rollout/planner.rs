@@ -340,12 +340,22 @@ impl RolloutPlanner<'_> {
             timeout: self.timeout(affected),
             now: self.inputs.news.until,
             coverage: self.inputs.news.coverage,
+            is_counted_by_this_leader: self.is_counted_by_this_leader(),
         };
         let StepEvaluation { counts, unknown, failures, deadline } = criteria.evaluate(affected);
         self.rollout.agents = counts;
         self.status.failures = failures;
         self.deadline = deadline;
+        if unknown == 0 && self.inputs.news.coverage == Coverage::Complete && !self.is_counted_by_this_leader() {
+            self.rollout.leader_since = Some(Time(self.inputs.leading_since));
+        }
         unknown
+    }
+
+    fn is_counted_by_this_leader(&self) -> bool {
+        // The API server stores whole seconds.
+        let recorded = self.rollout.leader_since.as_ref().map(|time| time.0.as_second());
+        recorded == Some(self.inputs.leading_since.as_second())
     }
 
     /// Returns the soak and the progress deadline.

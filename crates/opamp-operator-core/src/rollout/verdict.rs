@@ -66,6 +66,8 @@ pub(super) struct StepCriteria<'a> {
     /// The time until which the facts are complete.
     pub now: Timestamp,
     pub coverage: Coverage,
+    /// Whether this leader has already compared the counts in the status with news of all agents.
+    pub is_counted_by_this_leader: bool,
 }
 
 impl StepEvaluation {
@@ -124,11 +126,10 @@ impl StepCriteria<'_> {
         let (mut all, threshold) = (StepEvaluation::default(), Threshold::of(self.rollout));
         for member in affected {
             all.counts.affected += 1;
+            // Selectors and templates say nothing about it, so it may belong to any step.
+            let is_unplaced = member.agent.lacks_attributes && member.agent.is_unknown;
             let verdict = match &member.error {
-                // Selectors and templates say nothing about it, so it may belong to any step.
-                _ if member.agent.lacks_attributes && member.agent.is_unknown => {
-                    self.verdict(&member.agent, member.progress())
-                }
+                _ if is_unplaced => self.verdict(&member.agent, member.progress()),
                 Some(error) if self.rollout.step_number() == 0 && member.agent.is_connected() => {
                     AgentVerdict::Failed(AgentReason::TemplateFailed.declaration().name, error)
                 }
@@ -137,15 +138,19 @@ impl StepCriteria<'_> {
                 }
                 Some(_) | None => AgentVerdict::NotCounted,
             };
+            // It stops the step, but a new leader must not expect it there.
+            if is_unplaced && matches!(verdict, AgentVerdict::Unknown) {
+                all.unknown += 1;
+                continue;
+            }
             all.add(&verdict, 1);
             if let AgentVerdict::Failed(reason, message) = verdict {
                 add_failure(&mut all.failures, &member.agent, reason, message);
             }
         }
-        let verdict_of_lost = self.verdict_of_lost();
-        let lost = self.lost_agents(affected, all.counts.given, &verdict_of_lost);
+        let lost = self.lost_agents(affected, all.counts.given);
         if lost > 0 {
-            all.add(&verdict_of_lost, lost);
+            all.add(&self.verdict_of_lost(), lost);
             all.counts.affected += lost;
             all.counts.lost = lost;
         }
@@ -154,18 +159,22 @@ impl StepCriteria<'_> {
 
     /// Returns how many agents the status counts in this step beyond the `known` ones. If an agent has no object, or
     /// an old one, nothing else remains of it after it has died together with the leader.
-    fn lost_agents(&self, affected: &[AffectedAgent], known: i64, verdict: &AgentVerdict<'_>) -> i64 {
+    fn lost_agents(&self, affected: &[AffectedAgent], known: i64) -> i64 {
         let recorded = &self.rollout.agents;
-        if !self.has_new_leader() || recorded.succeeded == recorded.given {
+        let missing = (recorded.given - known).max(0);
+        let still_lost = missing.min(recorded.lost);
+        // This leader has seen why the others have left the step.
+        if self.is_counted_by_this_leader || missing == still_lost {
+            return still_lost;
+        }
+        if recorded.succeeded == recorded.given {
             return 0;
         }
         // Such agents leave a step by themselves, so the number proves nothing.
         if affected.iter().any(|member| self.offered(&member.agent).is_some() && self.was_short_lived(&member.agent)) {
-            return 0;
+            return still_lost;
         }
-        let missing = (recorded.given - known).max(0);
-        // After the deadline, this leader sees why an agent leaves the step.
-        if matches!(verdict, AgentVerdict::Failed(..)) { missing.min(recorded.lost) } else { missing }
+        missing
     }
 
     /// Lost agents have the same time to return as those that have disconnected.
@@ -174,10 +183,6 @@ impl StepCriteria<'_> {
             return AgentVerdict::Unknown;
         }
         self.once(self.observed_since, self.progress_deadline, AgentVerdict::Failed(DEADLINE_EXCEEDED, LOST_MESSAGE))
-    }
-
-    fn has_new_leader(&self) -> bool {
-        self.observed_since > self.step_started_at
     }
 
     /// Returns the revision of an agent, if it is the update of this attempt.
@@ -224,7 +229,7 @@ impl StepCriteria<'_> {
     /// Returns after which time an agent has joined during the step. If the leader has changed, agents without an
     /// object may only be returning from the previous one.
     fn new_after(&self) -> Option<Timestamp> {
-        if self.has_new_leader() {
+        if self.observed_since > self.step_started_at {
             return Some(after(self.observed_since, self.progress_deadline));
         }
         self.rollout.step_started_at.as_ref().map(|time| time.0)

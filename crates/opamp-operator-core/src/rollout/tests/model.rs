@@ -348,7 +348,12 @@ impl FleetWrite<'_> {
 }
 
 fn without_counters(fleet: &SimulatedFleet) -> AgentFleetStatus {
-    let rollout = RolloutStatus { agents: RolloutCounts::default(), accepted_failures: 0, ..fleet.rollout().clone() };
+    let rollout = RolloutStatus {
+        agents: RolloutCounts::default(),
+        accepted_failures: 0,
+        leader_since: None,
+        ..fleet.rollout().clone()
+    };
     AgentFleetStatus { rollout: Some(rollout), agents: None, failures: Vec::new(), ..fleet.status().clone() }
 }
 

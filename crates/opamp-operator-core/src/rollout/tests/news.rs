@@ -233,12 +233,50 @@ fn lost_canary_that_returns_just_in_time_gets_its_whole_soak() {
 }
 
 #[test]
-fn agent_that_leaves_the_fleet_long_after_a_change_of_leader_is_not_lost() {
+fn agent_that_leaves_the_fleet_in_front_of_the_new_leader_is_not_lost() {
+    for coverage in [Coverage::Complete, Coverage::Partial] {
+        let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
+        fleet.run(5);
+        fleet.coverage = coverage;
+        fleet.forget(canary);
+        fleet.run(5);
+        fleet.coverage = Coverage::Complete;
+        assert_eq!(fleet.run(60), Completed, "{coverage:?}");
+    }
+}
+
+#[test]
+fn canary_with_an_old_object_is_lost_when_the_object_shows_its_disconnect() {
     let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
-    fleet.fleet.spec.rollout.steps[0] = serde_json::from_value(json!({"agents": 2, "soak": "300s"})).unwrap();
-    fleet.run(125);
+    fleet.agent(canary).revision.as_mut().unwrap().hash = "first".into();
+    fleet.agent(canary).is_unknown = true;
+    fleet.set_connected([canary], ConditionStatus::False);
+    assert_eq!(fleet.run(70), AgentsUnknown);
+    fleet.agent(canary).is_unknown = false;
+    assert_eq!(fleet.run(60), RolledBack);
+}
+
+#[test]
+fn goodbye_of_a_short_lived_agent_does_not_excuse_those_that_are_already_lost() {
+    let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
     fleet.forget(canary);
-    assert_eq!(fleet.run(200), Completed);
+    fleet.run(5);
+    say_goodbye_as_newcomer(&mut fleet);
+    assert_eq!((fleet.run(120), fleet.rollout().agents.lost), (RolledBack, 1));
+}
+
+#[test]
+fn agent_whose_attributes_arrive_after_a_change_of_leader_is_not_lost() {
+    let (mut fleet, canary) = with_canary();
+    fleet.fleet.spec.rollout.max_failures = serde_json::from_value(json!(0)).unwrap();
+    let other = (canary + 1) % 20;
+    for lacks_attributes in [true, false] {
+        fleet.agent(other).is_unknown = lacks_attributes;
+        fleet.agent(other).lacks_attributes = lacks_attributes;
+        fleet.leading_since = fleet.now;
+        fleet.run(5);
+    }
+    assert_eq!(fleet.run(90), Completed);
 }
 
 #[test]
@@ -253,10 +291,16 @@ fn agent_that_has_succeeded_in_a_manual_step_may_disappear_with_the_leader() {
 
 #[test]
 fn short_lived_agent_that_says_goodbye_to_a_new_leader_is_not_lost() {
-    let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
+    let (mut fleet, _) = with_two_canaries_and_a_new_leader();
+    say_goodbye_as_newcomer(&mut fleet);
+    assert_eq!(fleet.run(60), Completed);
+}
+
+/// Turns an agent with the update into one that has joined during the rollout, and leaves now.
+fn say_goodbye_as_newcomer(fleet: &mut SimulatedFleet) {
     let joined = fleet.rollout().step_started_at.as_ref().map(|start| start.0);
     let goodbye = ConditionFacts::next(None, AgentReason::AgentDisconnected, fleet.now);
-    fleet.agent(canary).joined = joined;
-    fleet.agent(canary).connected = Some(goodbye);
-    assert_eq!(fleet.run(60), Completed);
+    let agent = fleet.agent(fleet.having("second")[0]);
+    agent.joined = joined;
+    agent.connected = Some(goodbye);
 }
