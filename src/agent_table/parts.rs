@@ -105,7 +105,9 @@ impl ReplicaParts {
 
         // Without this part, `self.parts` has only the other replicas.
         let mut part = self.parts.remove(&replica).unwrap_or_else(|| Part::new(now));
-        let state = if is_cut_off { PartState::Silent } else { PartState::Reporting };
+        let created_at = created_at.map_or(now.wall, |created_at| created_at.min(now.wall));
+        let was_held_up = now.wall.duration_since(created_at).unsigned_abs() >= SILENCE_LIMIT;
+        let state = if is_cut_off || was_held_up { PartState::Silent } else { PartState::Reporting };
         let mut has_changed = changed.len() + with_same_attributes.len() + removed.len() > 0 || part.state != state;
         if listing == Listing::Begins {
             part.begin_listing(fleets);
@@ -113,7 +115,6 @@ impl ReplicaParts {
         part.enter(state, fleets);
         part.sequence = sequence;
         part.heard_at = now.instant;
-        let created_at = created_at.map_or(now.wall, |created_at| created_at.min(now.wall));
         part.news_until = created_at.checked_sub(backlog).unwrap_or(Timestamp::MIN);
 
         for facts in removed.iter().filter_map(|uid| part.agents.remove(&InstanceUid::from_wire(uid)?)) {

@@ -429,8 +429,18 @@ fn time_in_which_a_replica_did_not_run_is_no_soak() {
 fn batch_that_was_held_up_is_as_old_as_when_it_was_created() {
     let mut leader = Leader::listed();
     let held_up = leader.wait(1).batch("a", Listing::Complete, []);
-    leader.wait(12).report("b", []);
+    leader.wait(2).report("b", []);
     let receipt = leader.receive(held_up).unwrap();
     assert_eq!(leader.review().until, START + Duration::from_secs(1));
-    assert_eq!(receipt.accepted_at, Some(START + Duration::from_secs(13)));
+    assert_eq!(receipt.accepted_at, Some(START + Duration::from_secs(3)));
+}
+
+#[test]
+fn batch_that_was_held_up_for_four_seconds_does_not_end_a_silence() {
+    let mut leader = Leader::listed();
+    let held_up = leader.batch("a", Listing::Complete, [leader.agent(1)]);
+    leader.wait(4).receive(held_up).unwrap();
+    assert_eq!(leader.states(), ["unknown"]);
+    leader.report("a", []);
+    assert_eq!(leader.states(), ["connected"]);
 }
