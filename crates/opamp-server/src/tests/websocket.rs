@@ -388,6 +388,15 @@ async fn replies_of_a_turn_come_before_its_close_frame() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn message_directly_before_a_close_frame_gets_its_reply() {
+    let mut harness = Harness::new(Limits::default());
+    let (mut client, _) = harness.reported().await;
+    client.write(&[frame(0x82, b"\0last"), frame(0x88, &1000_u16.to_be_bytes())].concat()).await;
+    assert_eq!(client.message().await, "re: last");
+    assert_eq!(client.receive().await, Frame::Close(Some(1000)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn message_that_waits_behind_a_slow_reply_does_not_time_out() {
     let mut harness = Harness::new(Limits::default());
     let (mut client, _) = harness.reported().await;

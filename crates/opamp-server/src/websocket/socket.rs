@@ -164,11 +164,9 @@ impl<S: Stream> Socket<S> {
         self.0.flush().await
     }
 
-    /// Sends an OpAMP message with its header, as one frame (WS-01, WS-02).
-    pub async fn send(&mut self, message: Outbound) -> Result<(), Error> {
-        if message.size() > SHORT_MESSAGE_BYTES {
-            return Box::pin(self.send_all(vec![message])).await;
-        }
+    /// Sends an OpAMP message with its header, as one frame (WS-01, WS-02). It must have at most
+    /// [`SHORT_MESSAGE_BYTES`], because tungstenite copies it.
+    pub async fn send_short(&mut self, message: Outbound) -> Result<(), Error> {
         let mut payload = Vec::with_capacity(1 + message.size());
         payload.push(HEADER);
         message.parts().for_each(|part| payload.extend_from_slice(part));
@@ -177,9 +175,9 @@ impl<S: Stream> Socket<S> {
 
     /// Sends messages with as few writes as possible. They bypass tungstenite's buffer. Otherwise an offer of a
     /// megabyte, which ten thousand agents share, would be copied for each of them, and stay until the slowest has
-    /// read it.
+    /// read it. That buffer is empty, because each other method flushes it. An answer to a ping or a Close frame waits
+    /// outside of it, so it follows these messages.
     pub async fn send_all(&mut self, messages: Vec<Outbound>) -> Result<(), Error> {
-        self.0.flush().await?;
         for messages in messages.chunks(MESSAGES_PER_WRITE) {
             self.0.get_mut().stream.write_all_buf(&mut frames(messages)?).await?;
         }

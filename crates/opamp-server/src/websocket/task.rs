@@ -49,7 +49,7 @@ const HEARTBEAT_BYTES: usize = 125;
 /// limit keeps a client that never pauses from delaying its pushes forever.
 const READS_BEFORE_PUSH: u8 = 64;
 
-/// A turn takes no further message after this time.
+/// A turn takes no further message after this time, so that expensive messages do not make other clients wait longer.
 const TURN_TIME: Duration = Duration::from_millis(1);
 
 /// What a client holds once it may open a WebSocket.
@@ -231,7 +231,7 @@ impl WebSocket {
             && let Some(reply) = self.acknowledge_heartbeat(&message, now)
         {
             self.count_sent(&reply);
-            return Ok(socket.send(reply).await?);
+            return Ok(socket.send_short(reply).await?);
         }
         let is_data = message.is_binary();
         Box::pin(self.receive_in_turn(message, socket)).await?;
@@ -278,11 +278,10 @@ impl WebSocket {
         let shared = Arc::clone(&self.shared);
         let mut replies = Vec::new();
         let outcome = shared.turns.run(self.connection.share, || self.take_turn(message, socket, &mut replies)).await;
-        // No message may follow the answer to a Close frame, which tungstenite has already queued.
-        if !matches!(outcome, Err(Closure::ByPeer | Closure::Lost)) {
-            socket.send_all(replies).await?;
-        }
-        outcome
+        socket.send_all(replies).await?;
+        outcome?;
+        // The turn may have ended with a ping.
+        Ok(socket.flush().await?)
     }
 
     /// Decides about a message, and about those that have arrived with it. A gateway sends many at once, and a turn
@@ -297,15 +296,16 @@ impl WebSocket {
         loop {
             let exchange = self.decide(&message)?;
             self.apply(exchange, replies)?;
-            if !message.is_binary() || self.deadlines.pause.is_some() {
+            if !message.is_binary() || self.deadlines.pause.is_some() || self.connection.close_reason().is_some() {
                 return Ok(());
             }
             let now = now();
             if replies.len() >= MESSAGES_PER_WRITE || now.instant >= end {
                 return Ok(());
             }
-            // It keeps tungstenite's buffer alive.
+            // Otherwise tungstenite could not use its buffer again.
             drop(message);
+            // This leaves no waker, but `serve` polls the socket again before it waits.
             let Some(received) = socket.receive().now_or_never() else { return Ok(()) };
             let received = received.map_err(|error| self.closure_after(&error))?;
             self.count(&received, socket, now);
