@@ -102,7 +102,9 @@ impl Bridge {
     async fn follow_fleets(&self, previous: &FleetSnapshot, fleets: &FleetSnapshot) {
         let change = ThresholdChange::between(previous, fleets);
         in_batches(self.agents.uids(), |uid| {
-            if change.as_ref().is_none_or(|change| change.concerns(&uid)) {
+            // An agent that has moved here may wait until this replica has caught up with its previous one.
+            let may_wait = || self.agents.inspect(uid, |state| state.assignment.deadline().is_some()) == Some(true);
+            if change.as_ref().is_none_or(|change| change.concerns(&uid)) || may_wait() {
                 self.reconcile(uid);
             }
         })

@@ -329,10 +329,11 @@ impl Socket {
         decoded(self.bridge.pending_messages(&self.connection, now()))
     }
 
-    /// Returns the messages that are due now, whether or not the bridge has noticed that yet.
+    /// Returns the messages that are pushed once the bridge has followed a change of the fleets.
     pub(super) fn due(&self) -> Vec<ServerToAgent> {
-        let connections = &self.bridge.connections;
-        connections.agents(self.connection.id).into_iter().for_each(|uid| connections.wake(self.connection.id, uid));
+        for uid in self.bridge.connections.agents(self.connection.id) {
+            self.bridge.reconcile(uid);
+        }
         self.pushed()
     }
 
