@@ -155,12 +155,14 @@ impl AgentWrite<'_> {
     fn reserve_object(&self, view: &AgentView) -> Option<ObjectOrigin> {
         let WriterContext { cache, writer, .. } = self.context;
         let client = view.connection.identity.client_key(view.connection.remote_address.ip());
+        let mut quota = writer.quota.lock();
+        // Otherwise a new object would count twice: as a reservation, and in the cache.
+        quota.created(|uid| !cache.get(uid).is_empty());
         let share = ShareUsage {
             client: cache.counts_of_client(&client).agents,
             namespace: cache.counts(&view.namespace).agents,
         };
         let unmatched = view.fleet().is_none().then(|| cache.counts(&writer.own_namespace).never_matched);
-        let mut quota = writer.quota.lock();
         if quota.reserve(self.uid, ObjectUsage { agents: cache.total(), unmatched, share }) {
             return Some(ObjectOrigin::Limit);
         }

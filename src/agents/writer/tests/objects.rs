@@ -256,6 +256,20 @@ async fn agents_beyond_the_limit_get_their_object_when_another_is_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn object_that_the_watch_has_just_shown_counts_once_towards_the_limit() {
+    let objects = ObjectLimits { agents: 2, unmatched: 2 };
+    let harness = TestWriter::start(AgentObjects::default(), WriterLimits { objects, ..WriterLimits::default() });
+    // Each write waits 500 ms for further changes.
+    for number in 1..=2 {
+        harness.change(agent(number), |_| {});
+        advance_clock(Duration::from_millis(300)).await;
+    }
+    harness.sync_cache();
+    harness.wait_until_written().await;
+    assert_eq!(harness.server.list().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn rejected_object_is_retried_only_while_the_agent_is_connected() {
     let harness = TestWriter::empty();
     for _ in 0..10 {
