@@ -3,7 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use opamp::messages::{ComponentHealth, RemoteConfigStatuses as State};
-use opamp_operator_api::{condition::ConditionType, remote_config::TemplateMode};
+use opamp_operator_api::{
+    condition::{ConditionType, find},
+    remote_config::TemplateMode,
+};
 use opamp_operator_core::{
     fixtures::revision,
     fleets::{
@@ -215,4 +218,20 @@ async fn poll_proves_an_agent_alive_unless_it_may_have_told_another_replica_more
     let _to_another_replica = agent.unhealthy("no route");
     assert!(!is_heard(agent.heartbeat()).await);
     assert!(is_heard(agent.report_of(&hash, State::Applied)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_object_says_when_the_agent_has_applied_its_configuration() {
+    let replica = Replica::alone(rolling(2, 3, MOST));
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    agent.join(&socket);
+    let applied_at = opamp_server::now().wall.as_second();
+    replica.settled().await;
+    advance(Duration::from_secs(300)).await;
+    replica.server.delete("telemetry", &agent.uid.to_string());
+    replica.show();
+    replica.settled().await;
+    let status = replica.status(agent.uid);
+    let applied = find(&status.conditions, ConditionType::ConfigApplied).unwrap();
+    assert_eq!((&*applied.status, applied.last_transition_time.0.as_second()), ("True", applied_at));
 }

@@ -19,11 +19,11 @@ use opamp_operator_api::{
         AgentStatus, AttributesStatus, AvailableComponentsStatus, CollectorStatus, ConnectionStatus,
         EffectiveConfigStatus, HealthStatus, Reoffer, SecretName, UnhealthyComponentStatus,
     },
-    condition::{ConditionStatus, ConditionType, merge},
+    condition::{ConditionStatus, ConditionType, find, merge},
     pod::PodReference,
     rollout::AssignedRevision,
 };
-use opamp_operator_core::agent_facts::RevisionFacts;
+use opamp_operator_core::agent_facts::{AgentFacts, RevisionFacts};
 
 use super::{
     conditions::desired_conditions,
@@ -251,7 +251,25 @@ fn conditions(
             connected.last_transition_time = Time(since);
         }
     }
+    if let Some(facts) = &view.facts {
+        for condition in &mut conditions {
+            backdate(condition, &previous.conditions, facts);
+        }
+    }
     conditions
+}
+
+/// Gives a changed condition the time of its change instead of that of the write, which may be minutes later. A new
+/// leader computes the soak of an agent that has left from these times.
+fn backdate(condition: &mut Condition, previous: &[Condition], facts: &AgentFacts) {
+    let soaking = [(ConditionType::Healthy, facts.healthy), (ConditionType::ConfigApplied, facts.config_applied)];
+    let Some((kind, Some(known))) = soaking.into_iter().find(|(kind, _)| condition.type_ == kind.as_str()) else {
+        return;
+    };
+    let has_changed = find(previous, kind).is_none_or(|previous| previous.status != condition.status);
+    if has_changed && known.status == ConditionStatus::of(condition) {
+        condition.last_transition_time = Time(known.since);
+    }
 }
 
 /// Returns the custom capabilities. The last entry of a shortened list tells how many are omitted. So a list is never
