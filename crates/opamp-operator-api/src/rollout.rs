@@ -303,7 +303,7 @@ pub struct RolloutCounts {
     pub failed: i64,
     /// Agents that have disappeared from this step while the leader changed.
     /// They are pending, and fail unless they return within
-    /// `progressDeadline`.
+    /// `progressDeadline`, or 90 seconds if that is longer.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub lost: i64,

@@ -1246,7 +1246,7 @@ spec:
                         description: |-
                           Agents that have disappeared from this step while the leader changed.
                           They are pending, and fail unless they return within
-                          `progressDeadline`.
+                          `progressDeadline`, or 90 seconds if that is longer.
                         format: int64
                         minimum: 0
                         type: integer

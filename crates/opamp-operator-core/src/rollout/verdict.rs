@@ -21,6 +21,8 @@ use crate::{
 const CRASH_LOOP_RESTARTS: i32 = 2;
 /// An agent that has missed this many polls has stopped.
 const MISSED_POLLS: u32 = 3;
+/// How long agents need at least to find another replica: three polls at the default interval of 30 s.
+const RETURN_PERIOD: Duration = Duration::from_secs(90);
 const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
 /// Why lost agents have failed. Nobody knows their names, so `status.failures` cannot list them.
 pub(super) const LOST_MESSAGE: &str = "they have not returned since the operator's leader changed";
@@ -177,9 +179,9 @@ impl StepCriteria<'_> {
         missing
     }
 
-    /// Lost agents have the same time to return as those that have disconnected.
+    /// Lost agents have the same time to return as those that have disconnected. Some of them may poll.
     fn verdict_of_lost(&self) -> AgentVerdict<'static> {
-        if self.coverage == Coverage::Partial {
+        if self.coverage == Coverage::Partial || self.now < after(self.observed_since, RETURN_PERIOD) {
             return AgentVerdict::Unknown;
         }
         self.once(self.observed_since, self.progress_deadline, AgentVerdict::Failed(DEADLINE_EXCEEDED, LOST_MESSAGE))
@@ -230,7 +232,7 @@ impl StepCriteria<'_> {
     /// object may only be returning from the previous one.
     fn new_after(&self) -> Option<Timestamp> {
         if self.observed_since > self.step_started_at {
-            return Some(after(self.observed_since, self.progress_deadline));
+            return Some(after(self.observed_since, self.progress_deadline.max(RETURN_PERIOD)));
         }
         self.rollout.step_started_at.as_ref().map(|time| time.0)
     }

@@ -212,6 +212,14 @@ fn canary_that_disappears_with_the_leader_fails_the_step() {
 }
 
 #[test]
+fn lost_canary_is_unknown_for_three_default_polls_even_with_a_short_deadline() {
+    let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
+    fleet.fleet.spec.rollout.progress_deadline = "10s".into();
+    fleet.forget(canary);
+    assert_eq!([fleet.run(85), fleet.run(5)], [AgentsUnknown, RolledBack]);
+}
+
+#[test]
 fn lost_canary_does_not_fail_while_an_unheard_replica_may_hold_it() {
     let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
     fleet.forget(canary);
