@@ -23,6 +23,8 @@ const CRASH_LOOP_RESTARTS: i32 = 2;
 const MISSED_POLLS: u32 = 3;
 /// How long agents need at least to find another replica: three polls at the default interval of 30 s.
 const RETURN_PERIOD: Duration = Duration::from_secs(90);
+/// How long a leader may count an agent that has already left.
+const NEWS_DELAY: Duration = Duration::from_secs(5);
 const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
 /// Why lost agents have failed. Nobody knows their names, so `status.failures` cannot list them.
 pub(super) const LOST_MESSAGE: &str = "they have not returned since the operator's leader changed";
@@ -126,6 +128,7 @@ fn has_soaked_before_leaving(since: Timestamp, soak: Duration, left: ConditionFa
 impl StepCriteria<'_> {
     pub(super) fn evaluate(&self, affected: &[AffectedAgent]) -> StepEvaluation {
         let (mut all, threshold) = (StepEvaluation::default(), Threshold::of(self.rollout));
+        let mut departures = 0;
         for member in affected {
             all.counts.affected += 1;
             // Selectors and templates say nothing about it, so it may belong to any step.
@@ -138,8 +141,11 @@ impl StepCriteria<'_> {
                 _ if threshold.includes(member.position(self.rollout)) => {
                     self.verdict(&member.agent, member.progress())
                 }
-                Some(_) | None => AgentVerdict::NotCounted,
+                Some(_) | None => continue,
             };
+            if matches!(verdict, AgentVerdict::NotCounted) && self.has_left_this_step(&member.agent) {
+                departures += 1;
+            }
             // It stops the step, but a new leader must not expect it there.
             if is_unplaced && matches!(verdict, AgentVerdict::Unknown) {
                 all.unknown += 1;
@@ -150,7 +156,7 @@ impl StepCriteria<'_> {
                 add_failure(&mut all.failures, &member.agent, reason, message);
             }
         }
-        let lost = self.lost_agents(affected, all.counts.given);
+        let lost = self.lost_agents(all.counts.given, departures);
         if lost > 0 {
             all.add(&self.verdict_of_lost(), lost);
             all.counts.affected += lost;
@@ -160,23 +166,26 @@ impl StepCriteria<'_> {
     }
 
     /// Returns how many agents the status counts in this step beyond the `known` ones. If an agent has no object, or
-    /// an old one, nothing else remains of it after it has died together with the leader.
-    fn lost_agents(&self, affected: &[AffectedAgent], known: i64) -> i64 {
+    /// an old one, nothing else remains of it after it has died together with the leader. `departures` have left the
+    /// step without blame, and the previous leader may still have counted them.
+    fn lost_agents(&self, known: i64, departures: i64) -> i64 {
         let recorded = &self.rollout.agents;
         let missing = (recorded.given - known).max(0);
         let still_lost = missing.min(recorded.lost);
         // This leader has seen why the others have left the step.
-        if self.is_counted_by_this_leader || missing == still_lost {
+        if self.is_counted_by_this_leader {
             return still_lost;
         }
         if recorded.succeeded == recorded.given {
             return 0;
         }
-        // Such agents leave a step by themselves, so the number proves nothing.
-        if affected.iter().any(|member| self.offered(&member.agent).is_some() && self.was_short_lived(&member.agent)) {
-            return still_lost;
-        }
-        missing
+        still_lost.max(missing - departures)
+    }
+
+    /// Returns whether a replica has seen an agent leave during this step, or just before it.
+    fn has_left_this_step(&self, agent: &AgentFacts) -> bool {
+        let Some(left) = agent.connected.filter(|connected| !connected.is_true()) else { return false };
+        left.reason != Some(AgentReason::ReplicaGone) && after(left.since, NEWS_DELAY) >= self.step_started_at
     }
 
     /// Lost agents have the same time to return as those that have disconnected. Some of them may poll.

@@ -417,6 +417,10 @@ proptest! {
     ) {
         let mut model = RolloutModel { fleet: SimulatedFleet::with(offline.len() + 1, &strategy), writes: 0 };
         model.fleet.edit("second").set_connected((1..=offline.len()).filter(|it| offline[it - 1]), False);
+        // A real leader counts an agent only for seconds after it has left. Its successor relies on that.
+        if rounds.iter().any(|round| round.kill.is_some()) {
+            model.fleet.report(u128::MAX);
+        }
         for round in rounds {
             use RolloutEvent::{Connection, Join, Nothing, Pause};
             let event = if matches!(round.event, Connection(_, True) | Join | Pause(_)) { round.event } else { Nothing };

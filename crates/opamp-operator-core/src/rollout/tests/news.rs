@@ -258,10 +258,21 @@ fn canary_with_an_old_object_is_lost_when_the_object_shows_its_disconnect() {
     let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
     fleet.agent(canary).revision.as_mut().unwrap().hash = "first".into();
     fleet.agent(canary).is_unknown = true;
-    fleet.set_connected([canary], ConditionStatus::False);
+    fleet.agent(canary).connected = Some(ConditionFacts::next(None, AgentReason::ReplicaGone, fleet.now));
     assert_eq!(fleet.run(70), AgentsUnknown);
     fleet.agent(canary).is_unknown = false;
     assert_eq!(fleet.run(60), RolledBack);
+}
+
+#[test]
+fn only_an_agent_that_has_left_just_before_the_step_explains_a_missing_one() {
+    for (seconds_before, expected) in [(5, Completed), (6, RolledBack)] {
+        let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
+        let left_at = fleet.rollout().step_started_at.as_ref().unwrap().0 - SignedDuration::from_secs(seconds_before);
+        fleet.agent(canary).revision.as_mut().unwrap().hash = "first".into();
+        fleet.agent(canary).connected = Some(ConditionFacts::next(None, AgentReason::ConnectionClosed, left_at));
+        assert_eq!(fleet.run(130), expected, "{seconds_before} s");
+    }
 }
 
 #[test]
