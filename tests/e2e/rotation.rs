@@ -112,8 +112,8 @@ async fn failed_connection_settings_are_reported_and_retried_only_on_request() {
         wait_for(case, SOON, async || {
             let agent = scenario.get(Kind::Agent, &uid).await.unwrap_or_default();
             let shown = &agent["status"]["connectionSettings"];
-            let is_shown = shown["status"] == "Failed" && text(&shown["error"]).contains("refuses connection settings");
-            if is_shown && shown["failed"].is_object() { Ok(()) } else { Err(agent["status"].to_string()) }
+            let has_error = text(&shown["failed"]["error"]).contains("refuses connection settings");
+            if shown["status"] == "Failed" && has_error { Ok(()) } else { Err(agent["status"].to_string()) }
         })
         .await;
     };
