@@ -176,6 +176,18 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         });
     }
 
+    /// Returns a future that ends when an object becomes urgent after this call.
+    pub fn becomes_urgent<'a>(&self, object: &'a ObjectKey) -> impl Future<Output = ()> + use<'a, K, R> {
+        let mut urgent = self.urgent.subscribe();
+        async move {
+            while urgent.changed().await.is_ok() {
+                if urgent.borrow().contains(object) {
+                    return;
+                }
+            }
+        }
+    }
+
     fn retry(&self, object: &ObjectKey, error: &ReconcileError) -> Action {
         match error {
             ReconcileError::Postponed(delay) => return Action::requeue(*delay),
@@ -206,6 +218,14 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         next_write.map_or(Ok(()), |time| Err(ReconcileError::Postponed(time - now)))
     }
 
+    /// Returns the result of these inputs, if it is known and has not expired.
+    pub fn known_result(&self, inputs: &InputSnapshot) -> Option<Arc<R>> {
+        let state = self.state(&inputs.object);
+        let (result, expiry) = state.result.as_ref()?;
+        let is_current = state.inputs.as_ref()?.versions == inputs.versions;
+        (is_current && expiry.is_none_or(|time| Instant::now() < time)).then(|| Arc::clone(result))
+    }
+
     /// Returns the result of the inputs. If they have changed, resolves their references and calls `compute` on another
     /// thread, because a large configuration takes seconds. Postpones the reconcile until the inputs have stopped
     /// changing.
@@ -217,16 +237,19 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         if let Some(delay) = self.debounce(inputs) {
             return Err(ReconcileError::Postponed(delay));
         }
-        let cached = self.state(&inputs.object).result.clone();
-        if let Some((result, _)) = cached.filter(|(_, expiry)| expiry.is_none_or(|time| Instant::now() < time)) {
+        if let Some(result) = self.known_result(inputs) {
             return Ok(result);
         }
         self.state(&inputs.object).debounce = Debounce::default();
         let references = inputs.resolve(&inputs.references).await?;
         let is_unreadable = references.values().any(|value| matches!(value, Err(UnresolvedReference::Unreadable(_))));
         let turn = self.heavy_work.turn(share_key(&inputs.object)).await;
-        let result = spawn_blocking(move || compute(&references)).await;
-        drop(turn);
+        let work = move || {
+            // The work goes on if the caller stops waiting.
+            let _turn = turn;
+            compute(&references)
+        };
+        let result = spawn_blocking(work).await;
         let result = Arc::new(result.unwrap_or_else(|panic| resume_unwind(Box::new(panic))));
         self.set_result(&inputs.object, Arc::clone(&result), is_unreadable.then_some(RESYNC_INTERVAL));
         Ok(result)

@@ -206,6 +206,6 @@ pub(crate) fn omitted_members(fleet: &AgentFleet) -> Option<String> {
     let (missing, matched, name) = (counts.without_object?, counts.matched, fleet.name_any());
     Some(format!(
         "This command omits {missing} of the {matched} agents of fleet {name}. They have no Agent object, because of the \
-         operator's --max-agents."
+         operator's --max-agents or --write-rate."
     ))
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::{Stream, stream};
-use opamp_operator_api::{ObjectKey, rollout::RolloutPhase};
+use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet, rollout::RolloutPhase};
 use opamp_operator_core::{
     agent_facts::{AgentFacts, News},
     fleets::counters::{FleetMembers, group_by_fleet},
@@ -41,7 +41,8 @@ pub struct Members {
 struct FleetContents {
     members: FleetMembers,
     without_object: BTreeMap<ObjectKey, usize>,
-    failing: BTreeMap<ObjectKey, usize>,
+    /// The members that refuse their revision, or keep crashing.
+    failing: FleetMembers,
 }
 
 impl Members {
@@ -50,8 +51,8 @@ impl Members {
         let version = table.version();
         let content = table.content();
         let members = group_by_fleet(&content.agents);
-        let count = |members: &[Arc<AgentFacts>]| members.iter().filter(|it| fails_at_once(it, news.until)).count();
-        let failing = members.iter().map(|(fleet, members)| (fleet.clone(), count(members))).collect();
+        let failing: Vec<_> = content.agents.iter().filter(|it| fails_at_once(it, news.until)).cloned().collect();
+        let failing = group_by_fleet(&failing);
         let fleets = FleetContents { members, without_object: content.without_object, failing };
         Self { fleets: Arc::new(fleets), version, news }
     }
@@ -70,16 +71,18 @@ impl Members {
         self.fleets.members.values().map(Vec::len).sum()
     }
 
-    /// Returns how many connected members of a fleet refuse their revision, or keep crashing.
-    pub fn failing(&self, fleet: &ObjectKey) -> usize {
-        self.fleets.failing.get(fleet).copied().unwrap_or_default()
+    /// Returns whether the next plan for a fleet may take the update away from agents.
+    pub fn may_roll_back(&self, fleet: &AgentFleet) -> bool {
+        let failing = self.fleets.failing.get(&ObjectKey::of(fleet)).map_or(&[][..], Vec::as_slice);
+        may_roll_back(fleet, failing, self.news.until)
     }
 
     /// Returns whether the status of a fleet may differ between both.
     fn differs_in(&self, other: &Self, fleet: &ObjectKey) -> bool {
-        self.news.coverage != other.news.coverage
-            || self.news.silent_replicas != other.news.silent_replicas
-            || !Arc::ptr_eq(&self.fleets, &other.fleets) && self.of(fleet) != other.of(fleet)
+        if self.news.coverage != other.news.coverage || self.news.silent_replicas != other.news.silent_replicas {
+            return true;
+        }
+        !Arc::ptr_eq(&self.fleets, &other.fleets) && self.of(fleet) != other.of(fleet)
     }
 }
 
@@ -123,7 +126,7 @@ fn update(context: &LeaderContext, read_at: &mut Instant) -> Vec<ObjectKey> {
     let mut changed = Vec::new();
     for fleet in fleets {
         let key = ObjectKey::of(&*fleet);
-        if may_roll_back(&fleet, members.failing(&key), members.news.until) {
+        if members.may_roll_back(&fleet) {
             urgent.insert(key.clone());
         }
         if members.differs_in(&previous, &key) {

@@ -23,7 +23,7 @@ use opamp_operator_core::{
         counters::UnchangedOffers,
         credentials::{self, CredentialsPlan, CredentialsSecretChange, ObservedCredentials, StoredCredentials},
         fleet::RevisionReferences,
-        plan::{AgentFleetPlan, ObservedFleetState, plan},
+        plan::{AgentFleetPlan, ObservedFleetState, plan, plan_rollback},
     },
     revisions::{
         compile::{CompilationResult, FleetFault, NamedInputs, compile},
@@ -35,8 +35,9 @@ use opamp_operator_core::{
     },
     rollout::{
         affected_agents::{AffectedAgent, RevisionComparison},
-        planner::{is_aborted, may_roll_back},
+        planner::{RolloutInputs, is_aborted},
     },
+    status_update::StatusUpdate,
 };
 use opamp_server::work::{off_runtime, without_stalling};
 use tokio::task::spawn_blocking;
@@ -87,22 +88,35 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let named = (context.named_inputs)(&fleet, &mut inputs);
     let offer = observe_offer(&fleet, &mut inputs, &context.replica);
     let commit = next_commit(&fleet, &named);
-    let revision = compile_revision(&fleet, named, &inputs, &context).await?;
-    let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
     let key = &inputs.object;
+
+    // Changed inputs take seconds to settle and to compile, and a rollback does not need them.
+    let becomes_urgent = context.fleets.becomes_urgent(key);
+    let is_urgent = context.members.load().may_roll_back(&fleet);
+    if is_urgent
+        && context.fleets.known_result(&inputs).is_none()
+        && let Some(update) = due_rollback(&fleet, &offer, &context).await?
+    {
+        let written = update_status(&*fleet, update, &context.replica).await;
+        return context.fleets.finish_write(&fleet, written.map(drop));
+    }
+    let revision = tokio::select! {
+        biased;
+        revision = compile_revision(&fleet, named, &inputs, &context) => revision?,
+        () = becomes_urgent, if !is_urgent => return Err(ReconcileError::Postponed(Duration::ZERO)),
+    };
+
+    let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
     let replica = &context.replica;
     let now = opamp_server::now().wall;
     let all = context.members.load_full();
     let members = all.of(key);
     // A plan for a large fleet takes long, so the leader makes none that it could not write.
-    if !may_roll_back(&fleet, all.failing(key), all.news.until) {
+    if !all.may_roll_back(&fleet) {
         context.fleets.check_write_interval(key)?;
     }
-    // An abort does not depend on the members, so it does not wait until their templates are rendered.
-    let affected = if is_aborted(&fleet) { None } else { affected_agents(&fleet, &offer, members, &context).await? };
+    let affected = affected_agents(&fleet, &offer, members, &context).await?;
     let unchanged = unchanged_offers(key, &context);
-    // Far from the limit, an agent lacks its object only for a moment.
-    let is_limited = replica.agents.total() >= replica.max_agents / 2;
     let observed = ObservedFleetState {
         inputs: &revision,
         commit: commit.as_deref(),
@@ -113,7 +127,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         leading_since: context.leading_since,
         unchanged: unchanged.as_deref(),
         news: &all.news,
-        without_object: if is_limited { all.without_object(key) } else { 0 },
+        without_object: lasting_lack(all.without_object(key), replica),
         enrollment: &enrollment_faults(&fleet, &revision, &offer, &context),
         policy: &replica.policy,
     };
@@ -129,6 +143,39 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         return Ok(Action::requeue(delay.clamp(members::pause_for(members.len()), RESYNC_INTERVAL)));
     }
     finish(&fleet, apply(&fleet, plan, &context).await, &context)
+}
+
+/// Returns the change of the status that rolls a fleet back, whatever its inputs are.
+async fn due_rollback(
+    fleet: &AgentFleet,
+    offer: &ObservedOffer,
+    context: &LeaderContext,
+) -> Result<Option<StatusUpdate>, ReconcileError> {
+    let key = ObjectKey::of(fleet);
+    let all = context.members.load_full();
+    let members = all.of(&key);
+    let affected = affected_agents(fleet, offer, members, context).await?;
+    let unchanged = unchanged_offers(&key, context);
+    let inputs = RolloutInputs {
+        wanted: None,
+        commit: None,
+        members,
+        affected: affected.as_deref(),
+        unchanged: unchanged.as_deref(),
+        news: &all.news,
+        is_current_lost: false,
+        leading_since: context.leading_since,
+    };
+    Ok(without_stalling(members.len() * BYTES_PER_MEMBER, || plan_rollback(fleet, inputs, opamp_server::now().wall)))
+}
+
+/// Returns the number of members without an object, or 0 if they will get theirs in a moment. Otherwise each agent
+/// that joins would cost two writes of the fleet's status.
+fn lasting_lack(without_object: usize, replica: &Context) -> usize {
+    /// The default `--write-rate` creates this many objects in two seconds.
+    const CREATED_SOON: usize = 100;
+    let is_far_from_limit = replica.agents.total() < replica.max_agents / 2;
+    if is_far_from_limit && without_object <= CREATED_SOON { 0 } else { without_object }
 }
 
 /// Returns the revision that the inputs of a fleet result in, or their faults.
@@ -182,6 +229,10 @@ async fn affected_agents(
     members: &[Arc<AgentFacts>],
     context: &LeaderContext,
 ) -> Result<Option<Vec<AffectedAgent>>, ReconcileError> {
+    // An abort does not depend on the members, so it does not wait until their templates are rendered.
+    if is_aborted(fleet) {
+        return Ok(None);
+    }
     let Some(mut comparison) = comparison(fleet, offer, context) else { return Ok(None) };
     let members = members.to_vec();
     let uid = fleet.uid().unwrap_or_default();

@@ -1,10 +1,13 @@
 //! Tests the parts of rollouts that need an API server.
 
-use opamp_operator_api::agent_fleet::AgentFleet;
+use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet};
 use opamp_operator_core::fixtures::{member, with};
 
 use super::*;
-use crate::{controllers::apply::patch_status, kubernetes::RequestError};
+use crate::{
+    controllers::{apply::patch_status, runtime::share_key},
+    kubernetes::RequestError,
+};
 
 async fn edit(world: &World, path: &str, field: &str, value: Value) {
     let mut object = world.object(path);
@@ -80,26 +83,74 @@ async fn connection_settings_are_not_observed_before_their_fleets() {
     assert_eq!(world.conditions(SETTINGS), ["Ready=True Valid"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn abort_overtakes_the_reconciles_of_other_fleets() {
+/// Returns a fleet whose only member has just been offered an update.
+async fn rolling_out() -> World {
     let (world, _) = updated().await;
     world.context.agents.relist([member(1)]);
     world.run_for(Duration::from_secs(5)).await;
     edit(&world, BASE, "files", json!([{"name": "a", "body": "third"}])).await;
-    // Five at a time, these need 40 s.
-    world.server.whenever(|request| request.verb == Verb::Create, Reaction::Delay(Duration::from_secs(2)));
-    for number in 0..100 {
-        let mut other = fleet_with_base(None);
-        other["metadata"]["name"] = json!(format!("other-{number}"));
-        other["metadata"]["uid"] = json!(format!("{number:08}-0000-0000-0000-000000000000"));
-        world.apply(&format!("{FLEET}-{number}"), other);
-    }
-    world.run_for(Duration::from_secs(8)).await;
+    world
+}
 
+fn abort(world: &World) {
     let mut aborted = world.object(FLEET);
     let command = format!("abort-{}", aborted["status"]["rollout"]["attempt"]);
     aborted["metadata"]["annotations"] = json!({"opamp.dev/rollout": command});
     world.apply(FLEET, aborted);
-    world.run_for(Duration::from_millis(500)).await;
-    assert_eq!(world.conditions(FLEET)[0], "Ready=False RolloutAborted");
+}
+
+fn refuse_and_exit(world: &World) {
+    let status = world.status(FLEET);
+    let mut agent = with(with(member(1), 2, "False", "ConfigFailed"), 1, "False", "ConnectionClosed");
+    agent["status"]["revision"] =
+        json!({"hash": status["updateRevision"], "fleetUID": UID, "epoch": status["rollout"]["epoch"]});
+    agent["metadata"]["resourceVersion"] = json!("2");
+    world.context.agents.relist([agent]);
+}
+
+/// What stops a rollout, and the condition that follows.
+type Stop = (fn(&World), &'static str);
+const STOPS: [Stop; 2] = [(abort, "Ready=False RolloutAborted"), (refuse_and_exit, "Ready=False RolledBack")];
+
+#[tokio::test(start_paused = true)]
+async fn rollback_overtakes_the_reconciles_of_other_fleets() {
+    for (stop, condition) in STOPS {
+        let world = rolling_out().await;
+        // Five at a time, these need 40 s.
+        world.server.whenever(|request| request.verb == Verb::Create, Reaction::Delay(Duration::from_secs(2)));
+        for number in 0..100 {
+            let mut other = fleet_with_base(None);
+            other["metadata"]["name"] = json!(format!("other-{number}"));
+            other["metadata"]["uid"] = json!(format!("{number:08}-0000-0000-0000-000000000000"));
+            world.apply(&format!("{FLEET}-{number}"), other);
+        }
+        world.run_for(Duration::from_secs(8)).await;
+
+        stop(&world);
+        world.run_for(Duration::from_millis(600)).await;
+        assert_eq!(world.conditions(FLEET)[0], condition);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_does_not_wait_until_changed_inputs_are_compiled() {
+    // The inputs settle for a second, and then wait for their turn.
+    for since_edit in [Duration::from_millis(100), Duration::from_secs(3)] {
+        for (stop, condition) in STOPS {
+            let world = rolling_out().await;
+            let share = share_key(&ObjectKey::new("telemetry", "other"));
+            let other_compilation = world.context.fleet_cache.heavy_work.turn(share).await;
+            world.apply(BASE, remote_config(9, &json!({"name": "a", "body": "fourth"})));
+            world.run_for(since_edit).await;
+
+            stop(&world);
+            world.run_for(Duration::from_millis(600)).await;
+            assert_eq!(world.conditions(FLEET)[0], condition, "{since_edit:?}");
+
+            let stopped = world.status(FLEET)["updateRevision"].clone();
+            drop(other_compilation);
+            world.run_for(Duration::from_secs(5)).await;
+            assert_ne!(world.status(FLEET)["updateRevision"], stopped, "the edit follows");
+        }
+    }
 }

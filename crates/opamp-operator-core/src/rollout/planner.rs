@@ -83,9 +83,9 @@ pub fn advance(fleet: &AgentFleet, inputs: RolloutInputs<'_>, now: Timestamp) ->
 }
 
 /// Returns whether the next plan may take the update away from agents. Such a plan comes before all other work.
-/// `failing` is the number of members that [fail without a deadline](fails_at_once).
+/// `failing` are the members that [fail without a deadline](fails_at_once).
 #[must_use]
-pub fn may_roll_back(fleet: &AgentFleet, failing: usize, now: Timestamp) -> bool {
+pub fn may_roll_back(fleet: &AgentFleet, failing: &[Arc<AgentFacts>], now: Timestamp) -> bool {
     if is_aborted(fleet) {
         return true;
     }
@@ -93,8 +93,12 @@ pub fn may_roll_back(fleet: &AgentFleet, failing: usize, now: Timestamp) -> bool
     let Some(rollout) = status.rollout.as_ref().filter(|it| it.phase == RolloutPhase::Progressing) else {
         return false;
     };
-    let shown = status.agents.as_ref().map_or(0, |agents| agents.failed);
-    if i64::try_from(failing).is_ok_and(|failing| failing > shown) {
+    let revisions = failing.iter().filter_map(|agent| agent.revision.as_ref());
+    let with_update = revisions.filter(|revision| Some(&*revision.hash) == status.update_revision.as_deref()).count();
+    let RolloutCounts { given, affected, failed, .. } = rollout.agents;
+    // `failed` may include these agents already, or only agents that have missed a deadline.
+    let at_most = failed.saturating_add(i64::try_from(with_update).unwrap_or(i64::MAX));
+    if with_update > 0 && at_most > fleet.spec.rollout.tolerated_failures(given, affected) {
         return true;
     }
     // An agent that is unhealthy, gone or silent fails at its deadline, and none lies before this one.
@@ -103,11 +107,11 @@ pub fn may_roll_back(fleet: &AgentFleet, failing: usize, now: Timestamp) -> bool
     is_late && rollout.agents.pending > 0
 }
 
-/// Returns whether a connected agent refuses its revision, or keeps crashing with it.
+/// Returns whether an agent refuses its revision, or keeps crashing with it.
 #[must_use]
 pub fn fails_at_once(agent: &AgentFacts, now: Timestamp) -> bool {
     let is_crashing = agent.revision.as_ref().is_some_and(|revision| is_crash_loop(revision, now));
-    agent.is_connected() && (agent.refuses() || is_crashing)
+    agent.refuses() || is_crashing
 }
 
 /// Returns whether a user has aborted the rollout, and it is not rolled back yet.
@@ -135,7 +139,10 @@ impl RolloutPlanner<'_> {
         if self.inputs.is_current_lost && self.rollout.phase == RolloutPhase::Progressing {
             self.status.current_revision = None;
         }
-        let Some(wanted) = self.inputs.wanted.filter(|_| self.has_new_content()) else { return };
+        let Some(wanted) = self.inputs.wanted else { return };
+        if !self.has_new_content() {
+            return;
+        }
         if self.status.current_revision.as_deref() == Some(short(wanted)) {
             history::set_update(&mut self.status, wanted, self.inputs.commit, self.now);
             // Without an attempt, replicas write only the status of the agents that had the update.
@@ -225,7 +232,8 @@ impl RolloutPlanner<'_> {
     }
 
     fn promote(&mut self) {
-        (self.rollout.at_once, self.rollout.accepted_failures) = (true, self.rollout.agents.failed);
+        self.rollout.at_once = true;
+        self.rollout.accepted_failures = self.rollout.agents.failed;
         self.set_phase(RolloutPhase::Progressing, RevisionOutcome::Progressing);
         if Threshold::of(&self.rollout) != Threshold::All {
             self.begin_step(self.fleet.spec.rollout.steps.len(), Threshold::All);

@@ -176,6 +176,7 @@ impl StepCriteria<'_> {
         if self.is_counted_by_this_leader {
             return still_lost;
         }
+        // Whoever is missing had succeeded already.
         if recorded.succeeded == recorded.given {
             return 0;
         }

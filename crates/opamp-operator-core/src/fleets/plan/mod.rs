@@ -59,7 +59,7 @@ pub struct ObservedFleetState<'a> {
     pub news: &'a News,
     /// When this replica became the leader.
     pub leading_since: Timestamp,
-    /// The number of members that the limit of Agent objects leaves without one.
+    /// The number of members that will not get an object in the next moments.
     pub without_object: usize,
     /// Problems with the client CAs and with the issuer of certificates, as reasons for conditions.
     pub enrollment: &'a [(FleetReason, String)],
@@ -151,6 +151,25 @@ pub fn plan(
         obsolete: obsolete(fleet, &status, observed.stored),
     };
     (plan, deadline)
+}
+
+/// Plans a rollback without the fleet's inputs, which may take seconds to compile. `None` if no rollback is due.
+#[must_use]
+pub fn plan_rollback(fleet: &AgentFleet, inputs: RolloutInputs<'_>, now: Timestamp) -> Option<StatusUpdate> {
+    let previous = fleet.status.as_ref()?;
+    let RolloutPlan { mut status, reason, mut events, deadline: _ } = advance(fleet, inputs, now);
+    if status.rollout.as_ref()?.phase != RolloutPhase::RolledBack {
+        return None;
+    }
+    if let Some((agents, counted)) = status.agents.as_mut().zip(previous.agents.as_ref()) {
+        agents.without_object = counted.without_object;
+    }
+    let message = with_warnings(readiness::message(reason, fleet, &status), &status.warnings);
+    let findings = readiness_conditions(&with_annotations(vec![(reason, message)], fleet, now));
+    events.extend(transition(&previous.conditions, &findings));
+    // The status does not describe a newer spec yet.
+    status.conditions = merge(&previous.conditions, findings, Some(previous.observed_generation), now);
+    StatusUpdate::between(previous, &status, events)
 }
 
 /// Returns whether no replica can load the current revision any more.

@@ -123,13 +123,23 @@ fn agent_that_misses_three_polls_fails_the_first_step() {
 }
 
 #[test]
-fn pending_abort_and_new_refusal_are_urgent() {
+fn pending_abort_is_urgent() {
     let (mut fleet, _) = with_canary();
-    assert_eq!([0, 1].map(|refusals| may_roll_back(&fleet.fleet, refusals, fleet.now)), [false, true]);
+    assert!(!may_roll_back(&fleet.fleet, &[], fleet.now));
     fleet.command(RolloutVerb::Abort);
-    assert!(may_roll_back(&fleet.fleet, 0, fleet.now));
+    assert!(may_roll_back(&fleet.fleet, &[], fleet.now));
     fleet.run(5);
-    assert!(!may_roll_back(&fleet.fleet, 1, fleet.now));
+    assert!(!may_roll_back(&fleet.fleet, &[], fleet.now));
+}
+
+#[test]
+fn failure_is_urgent_only_if_it_may_stop_the_rollout() {
+    let (mut fleet, canary) = with_canary();
+    let [canary, bystander] = [canary, (canary + 1) % 20].map(|number| [Arc::new(fleet.agent(number).clone())]);
+    assert!(!may_roll_back(&fleet.fleet, &canary, fleet.now), "all failures are tolerated");
+    fleet.fleet.spec.rollout.max_failures = serde_json::from_value(json!(0)).unwrap();
+    assert!(may_roll_back(&fleet.fleet, &canary, fleet.now));
+    assert!(!may_roll_back(&fleet.fleet, &bystander, fleet.now), "it does not have the update");
 }
 
 #[test]
@@ -166,7 +176,7 @@ fn no_step_passes_while_an_unheard_replica_may_hold_agents_without_an_object() {
 fn step_is_urgent_from_the_first_moment_at_which_an_agent_can_miss_its_deadline() {
     let (fleet, _) = with_canary();
     let started_at = fleet.rollout().step_started_at.as_ref().unwrap().0;
-    let is_urgent = |seconds| may_roll_back(&fleet.fleet, 0, started_at + SignedDuration::from_secs(seconds));
+    let is_urgent = |seconds| may_roll_back(&fleet.fleet, &[], started_at + SignedDuration::from_secs(seconds));
     assert_eq!([29, 30].map(is_urgent), [false, true]);
 }
 
