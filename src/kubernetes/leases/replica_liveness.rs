@@ -17,8 +17,9 @@ use crate::kubernetes::ObjectCache;
 /// replica, which saves a write for each agent.
 pub const GONE_AFTER: Duration = Duration::from_secs(60);
 
-/// How long the expired Lease of a replica is kept, for users who want to find out what happened.
-pub const EXPIRED_LEASE_RETENTION: Duration = Duration::from_secs(3_600);
+/// After this time without a heartbeat, a replica has stopped, and its Lease is deleted. Otherwise each new leader
+/// would wait for its agents again.
+const STOPPED_AFTER: Duration = LEASE_DURATION.saturating_add(GONE_AFTER);
 
 #[derive(Debug)]
 struct ObservedLease {
@@ -93,7 +94,7 @@ impl ReplicaLiveness {
     pub fn replicas(&self, now: Instant) -> Vec<KnownReplica> {
         let known = |lease: &ObservedLease| {
             let silence = self.silence(lease, now);
-            if silence >= LEASE_DURATION + GONE_AFTER {
+            if silence >= STOPPED_AFTER {
                 return None;
             }
             let holder = lease.holder.clone()?;
@@ -126,12 +127,10 @@ impl ReplicaLiveness {
         self.missing_since.iter().filter(|(_, since)| overdue(**since)).map(|(holder, _)| holder.clone()).collect()
     }
 
-    /// Returns the Leases that expired at least [`EXPIRED_LEASE_RETENTION`] ago, each with its `resourceVersion`. They
-    /// can be deleted.
+    /// Returns the Leases of replicas that have stopped, each with its `resourceVersion`. They can be deleted.
     #[must_use]
     pub fn expired(&self, now: Instant) -> Vec<(ObjectKey, String)> {
-        let limit = LEASE_DURATION + EXPIRED_LEASE_RETENTION;
-        let expired = self.leases.iter().filter(|(_, lease)| self.silence(lease, now) >= limit);
+        let expired = self.leases.iter().filter(|(_, lease)| self.silence(lease, now) >= STOPPED_AFTER);
         expired.map(|(key, _)| (key.clone(), self.leases.version(key).unwrap_or_default().to_owned())).collect()
     }
 }
@@ -232,14 +231,15 @@ mod tests {
     }
 
     #[test]
-    fn lease_of_dead_replica_can_be_deleted_after_one_hour() {
+    fn lease_of_dead_replica_can_be_deleted_as_soon_as_nobody_waits_for_its_agents() {
         let start = Instant::now();
         let mut liveness = ReplicaLiveness::default();
         liveness.apply(Event::Apply(lease(&holder("replica-0", "1111111111"), "1")), start);
         liveness.apply(Event::Apply(lease(&holder("replica-1", "1111111111"), "2")), start + Duration::from_secs(5));
-        for (second, expired) in [(5, 0), (15, 0), (3_609, 0), (3_610, 1)] {
+        for (second, expired) in [(5, 0), (15, 0), (69, 0), (70, 1)] {
             let now = start + Duration::from_secs(second);
             assert_eq!(liveness.expired(now).len(), expired, "{second}");
+            assert_eq!(liveness.replicas(now).len(), 2 - expired, "{second}");
         }
     }
 }
