@@ -19,17 +19,28 @@ pub(super) async fn start(
     certificate: &ReplicaCertificate,
     router: Router,
 ) -> anyhow::Result<SocketAddr> {
-    let listen = settings.arguments.replica_listen;
+    let arguments = &settings.arguments;
+    let listen = listen_address(arguments.replica_listen, arguments.replica_address, env::var("POD_IP").ok())?;
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
-    let mut address = settings.arguments.replica_address.unwrap_or(listener.local_addr()?);
-    if address.ip().is_unspecified() {
-        let own = env::var("POD_IP").ok().and_then(|own| own.parse().ok());
-        address.set_ip(own.context("set POD_IP or --replica-address to an address that other replicas can reach")?);
-    }
+    let address = arguments.replica_address.unwrap_or(listener.local_addr()?);
     tokio::spawn(
         HttpServer { router, tls: Some(certificate.listener()?), max_connections: CONNECTIONS }.serve(listener),
     );
     Ok(address)
+}
+
+/// Replaces `0.0.0.0` with the address of the pod, which the other replicas need, and which may be an IPv6 address.
+fn listen_address(
+    listen: SocketAddr,
+    published: Option<SocketAddr>,
+    pod_ip: Option<String>,
+) -> anyhow::Result<SocketAddr> {
+    if published.is_some() || !listen.ip().is_unspecified() {
+        return Ok(listen);
+    }
+    let own = pod_ip.and_then(|own| own.parse().ok());
+    let own = own.context("set POD_IP or --replica-address to an address that other replicas can reach")?;
+    Ok(SocketAddr::new(own, listen.port()))
 }
 
 #[cfg(test)]
@@ -49,6 +60,14 @@ mod tests {
 
     use super::*;
     use crate::replicas::client::ReplicaClient;
+
+    #[test]
+    fn replica_in_an_ipv6_pod_listens_where_the_others_look_for_it() {
+        let listen = "0.0.0.0:4323".parse().unwrap();
+        assert_eq!(listen_address(listen, None, Some("fd00::7".into())).unwrap().to_string(), "[fd00::7]:4323");
+        assert_eq!(listen_address(listen, "192.0.2.1:9".parse().ok(), None).unwrap(), listen);
+        assert!(listen_address(listen, None, None).is_err());
+    }
 
     async fn serve(certificate: &ReplicaCertificate) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
