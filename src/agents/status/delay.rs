@@ -2,7 +2,7 @@
 //! agent whose offer changes, and none for the others.
 
 use jiff::{SignedDuration, Timestamp};
-use opamp_operator_api::reasons::AgentReason;
+use opamp_operator_api::{duration, reasons::AgentReason};
 use opamp_operator_core::agent_facts::AgentFacts;
 use serde_json::Value;
 
@@ -24,8 +24,9 @@ pub fn reasons_to_write(patch: &Value, acknowledged: &Value) -> Option<Value> {
     if !has_restarted && !has_new_fleet {
         fields.remove("revision");
     }
-    // Only its absence would mislead a reader.
-    if !acknowledged["maxDelay"].is_null() {
+    // Only a value that is too small would mislead a reader.
+    let max_delay = |status: &Value| duration::parse(status["maxDelay"].as_str()?);
+    if max_delay(patch) <= max_delay(acknowledged) {
         fields.remove("maxDelay");
     }
     (!fields.is_empty()).then(|| fields.into())

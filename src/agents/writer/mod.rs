@@ -261,7 +261,7 @@ impl StatusWriterInner {
         let waiting = self.queue.lock().waiting().min(self.quota.lock().limit());
         let next = max_delay_minutes(acknowledged.len().max(waiting), self.budget);
         let previous = std::mem::replace(&mut *self.max_delay.lock(), next);
-        if previous.is_some() || next.is_none() {
+        if next <= previous {
             return;
         }
         let mut queue = self.queue.lock();
@@ -287,9 +287,10 @@ impl StatusWriterInner {
     }
 }
 
-/// Returns how long it takes to write this many objects, rounded up. `None` if that takes only seconds.
+/// Returns how long it takes to write this many objects, rounded up to a power of two, because each rise
+/// costs a write of all objects. `None` if that takes only seconds.
 fn max_delay_minutes(objects: usize, budget: RateLimits) -> Option<usize> {
     const NOTICEABLE_SECONDS: usize = 10;
     let seconds = objects.saturating_sub(budget.burst as usize) / budget.per_second.max(1) as usize;
-    (seconds >= NOTICEABLE_SECONDS).then(|| seconds.div_ceil(60))
+    (seconds >= NOTICEABLE_SECONDS).then(|| seconds.div_ceil(60).next_power_of_two())
 }

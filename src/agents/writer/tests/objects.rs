@@ -331,5 +331,10 @@ async fn objects_say_that_they_may_be_late_once_the_budget_cannot_write_all_of_t
     (1..100).for_each(|number| harness.change(agent(number), |_| {}));
     harness.wait_until_written().await;
     assert_eq!(harness.status("telemetry", agent(99)).max_delay.as_deref(), Some("2m"));
-    assert!(harness.status("telemetry", agent(0)).max_delay.is_some());
+    assert_eq!(harness.status("telemetry", agent(0)).max_delay.as_deref(), Some("2m"));
+
+    // 190 s.
+    (100..200).for_each(|number| harness.change(agent(number), |_| {}));
+    harness.wait_until_written().await;
+    assert_eq!(harness.status("telemetry", agent(0)).max_delay.as_deref(), Some("4m"));
 }
