@@ -703,8 +703,8 @@ spec:
               rollout:
                 description: |-
                   How a new revision reaches the members. By default, one agent gets it
-                  first, then 10%, 50% and all. If agents fail, all return to the current
-                  revision.
+                  first, then 1%, 10%, 50% and all. If agents fail, all return to the
+                  current revision.
                 properties:
                   failurePolicy:
                     description: |-
@@ -1054,8 +1054,9 @@ spec:
                   withoutObject:
                     description: |-
                       Members without an Agent object, because of the operator's
-                      `--max-agents`. They take part in rollouts and in all other counters.
-                      Absent while that limit is far away, or if there are none.
+                      `--max-agents` or `--write-rate`. They take part in rollouts and in all
+                      other counters. Absent if there are none, or if they will get their
+                      objects within seconds.
                     format: int64
                     minimum: 0
                     type: integer

@@ -765,6 +765,13 @@ spec:
                   revision that offers the same to this agent causes no write, so it
                   shows here only with the next change of the agent.
                 properties:
+                  disturbedAt:
+                    description: |-
+                      When the agent last restarted with the revision, or began or ended the
+                      installation of its packages. No soak starts earlier. Absent if that has
+                      not happened after `since`.
+                    format: date-time
+                    type: string
                   epoch:
                     description: |-
                       The `status.rollout.epoch` of the fleet when it assigned the revision.

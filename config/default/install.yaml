@@ -808,8 +808,8 @@ spec:
               rollout:
                 description: |-
                   How a new revision reaches the members. By default, one agent gets it
-                  first, then 10%, 50% and all. If agents fail, all return to the current
-                  revision.
+                  first, then 1%, 10%, 50% and all. If agents fail, all return to the
+                  current revision.
                 properties:
                   failurePolicy:
                     description: |-
@@ -1177,8 +1177,9 @@ spec:
                   withoutObject:
                     description: |-
                       Members without an Agent object, because of the operator's
-                      `--max-agents`. They take part in rollouts and in all other counters.
-                      Absent while that limit is far away, or if there are none.
+                      `--max-agents` or `--write-rate`. They take part in rollouts and in all
+                      other counters. Absent if there are none, or if they will get their
+                      objects within seconds.
                     format: int64
                     minimum: 0
                     type: integer
@@ -2780,6 +2781,13 @@ spec:
                   revision that offers the same to this agent causes no write, so it
                   shows here only with the next change of the agent.
                 properties:
+                  disturbedAt:
+                    description: |-
+                      When the agent last restarted with the revision, or began or ended the
+                      installation of its packages. No soak starts earlier. Absent if that has
+                      not happened after `since`.
+                    format: date-time
+                    type: string
                   epoch:
                     description: |-
                       The `status.rollout.epoch` of the fleet when it assigned the revision.

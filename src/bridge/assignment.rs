@@ -244,6 +244,11 @@ impl AgentAssignment {
         }
     }
 
+    /// Returns whether this replica has chosen a revision for the agent.
+    pub fn has_revision(&self) -> bool {
+        self.assigned().is_some()
+    }
+
     /// Returns the agent's revision, if it is loaded.
     fn assigned(&self) -> Option<AssignedRevision<'_>> {
         let Some(Assignment::Matched(fleet, outcome)) = self.assignment.as_deref() else { return None };

@@ -30,7 +30,7 @@ impl Bridge {
         let attributes = reported.or_else(|| state.session.record().description.clone());
         let known = state.assignment.files().cloned();
         let facts = state.facts.clone();
-        let record = state.session.record().clone();
+        let received = received(facts.as_deref(), state.session.record(), &state.assignment);
         drop(state);
 
         let objects = self.parts.agent_cache.get(&uid);
@@ -40,7 +40,7 @@ impl Bridge {
             client: client.principal.as_ref().into(),
             attributes: attributes.as_ref(),
             namespace,
-            received: received(facts.as_deref(), &record),
+            received,
         };
         let revision = fleets.revision_for(&input)?;
         let attributes = input.attributes?;

@@ -114,8 +114,8 @@ pub struct AgentFleetSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connection_settings: Option<ConnectionSettingsReference>,
     /// How a new revision reaches the members. By default, one agent gets it
-    /// first, then 10%, 50% and all. If agents fail, all return to the current
-    /// revision.
+    /// first, then 1%, 10%, 50% and all. If agents fail, all return to the
+    /// current revision.
     #[serde(default)]
     pub rollout: RolloutStrategy,
     /// Pins the fleet to a revision in `status.revisions`: the first 10 hex
@@ -368,8 +368,9 @@ pub struct AgentCounts {
     #[schemars(range(min = 0))]
     pub unknown: Option<i64>,
     /// Members without an Agent object, because of the operator's
-    /// `--max-agents`. They take part in rollouts and in all other counters.
-    /// Absent while that limit is far away, or if there are none.
+    /// `--max-agents` or `--write-rate`. They take part in rollouts and in all
+    /// other counters. Absent if there are none, or if they will get their
+    /// objects within seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0))]
     pub without_object: Option<i64>,

@@ -398,6 +398,11 @@ pub struct AssignedRevision {
     /// of withheld connection settings renew this time, and so the soak.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Time>,
+    /// When the agent last restarted with the revision, or began or ended the
+    /// installation of its packages. No soak starts earlier. Absent if that has
+    /// not happened after `since`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disturbed_at: Option<Time>,
     /// True if the agent was unhealthy before it got the revision. The rollout
     /// then ignores its health.
     #[serde(default, skip_serializing_if = "is_default")]

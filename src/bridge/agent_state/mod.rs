@@ -399,17 +399,19 @@ impl AgentState {
 }
 
 /// Returns what an agent with these facts has already got.
-pub fn received<'a>(facts: Option<&'a AgentFacts>, record: &AgentRecord) -> Received<'a> {
-    if let Some(facts) = facts
-        && let Some(revision) = &facts.revision
-    {
-        let reason = facts.config_applied.and_then(|applied| applied.reason);
-        let is_unanswered = matches!(reason, Some(AgentReason::Pending | AgentReason::NoRevision));
-        if is_unanswered || facts.progress == OfferProgress::Unanswered {
-            return Received::Assigned(&revision.hash);
-        }
-        return Received::Answered(&revision.hash);
-    }
+pub fn received<'a>(facts: Option<&'a AgentFacts>, record: &AgentRecord, assignment: &AgentAssignment) -> Received<'a> {
     let report = record.offers[OfferKind::RemoteConfig].report.as_ref();
-    if report.is_some_and(|report| !report.hash.is_empty()) { Received::Unknown } else { Received::Nothing }
+    let has_config = report.is_some_and(|report| !report.hash.is_empty());
+    // Its facts come from its object, which may not show yet what another replica has offered.
+    if has_config && !assignment.has_revision() {
+        return Received::Unknown;
+    }
+    let Some(facts) = facts else { return Received::Nothing };
+    let Some(revision) = &facts.revision else { return Received::Nothing };
+    let reason = facts.config_applied.and_then(|applied| applied.reason);
+    let is_unanswered = matches!(reason, Some(AgentReason::Pending | AgentReason::NoRevision));
+    if is_unanswered || facts.progress == OfferProgress::Unanswered {
+        return Received::Assigned(&revision.hash);
+    }
+    Received::Answered(&revision.hash)
 }

@@ -76,8 +76,10 @@ impl AgentState {
     /// Returns whether a user will look for the agent.
     pub fn has_problem(&self) -> bool {
         let Some(facts) = &self.facts else { return false };
-        let has_update = || self.fleet().is_some_and(|fleet| fleet.attempt_with(facts).is_some());
-        facts.has_problem() || !facts.is_connected() && has_update()
+        if facts.has_problem() {
+            return true;
+        }
+        !facts.is_connected() && self.fleet().is_some_and(|fleet| fleet.attempt_with(facts).is_some())
     }
 
     /// Returns the assignment to show, and where. `None` if there is nothing to show yet.

@@ -321,3 +321,21 @@ async fn rollback_pushes_the_packages_after_it_gives_up_the_configuration() {
     }
     assert_eq!(only_packages(installer.socket.pushed().remove(0)).packages[""].version, "1");
 }
+
+#[tokio::test(start_paused = true)]
+async fn late_object_says_when_the_installation_has_ended() {
+    let replica = Replica::alone(edge(&["1.0"]));
+    let mut installer = Installer::up_to_date(&replica).await;
+    let offer = only_packages(installer.change(&replica, &["1.0", "2.0"]).await);
+    advance(Duration::from_secs(40)).await;
+    installer.report(&offer, "", State::Installed);
+    let installed_at = opamp_server::now().wall.as_second();
+    replica.settled().await;
+
+    advance(Duration::from_secs(100)).await;
+    replica.server.delete("telemetry", &installer.agent.uid.to_string());
+    replica.show();
+    replica.settled().await;
+    let revision = replica.status(installer.agent.uid).revision.unwrap();
+    assert_eq!(revision.disturbed_at.map(|time| time.0.as_second()), Some(installed_at));
+}

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use opamp::messages::{ComponentHealth, RemoteConfigStatuses as State};
+use opamp::messages::{AgentToServer, ComponentHealth, RemoteConfigStatuses as State};
 use opamp_operator_api::{
     condition::{ConditionType, find},
     remote_config::TemplateMode,
@@ -186,6 +186,30 @@ async fn replica_that_is_cut_off_offers_the_update_to_no_further_agent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn replica_that_is_cut_off_does_not_take_the_update_from_an_agent_with_a_late_object() {
+    let first = Replica::first(("replica-0", "1111111111"), rolling(2, 2, Threshold::NONE));
+    let (socket, mut agent) = (first.open(), Agent::new());
+    agent.join(&socket);
+    first.settled().await;
+    first.publish(rolling(2, 3, Threshold::All));
+    advance(Duration::from_millis(10)).await;
+    let update = socket.due().iter().find_map(offered).unwrap();
+    let server = first.server.clone();
+    first.kill();
+
+    let second = Replica::with(server, ("replica-1", "2222222222"), rolling(2, 3, Threshold::All));
+    second.fleet_cache.set_contact(Contact::CutOff);
+    second.settled().await;
+    let socket = second.open();
+    let mut messages = vec![socket.send_one(&agent.report_of(&update, State::Applied))];
+    second.settled().await;
+    second.publish(rolling(2, 3, Threshold::All));
+    advance(Duration::from_secs(20)).await;
+    messages.extend(socket.due());
+    assert_eq!(messages.iter().find_map(text), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn agent_that_leaves_with_the_update_is_remembered_until_the_rollout_ends() {
     let replica = Replica::alone(rolling(2, 2, Threshold::NONE));
     let (socket, mut agent) = (replica.open(), Agent::new());
@@ -234,4 +258,36 @@ async fn late_object_says_when_the_agent_has_applied_its_configuration() {
     let status = replica.status(agent.uid);
     let applied = find(&status.conditions, ConditionType::ConfigApplied).unwrap();
     assert_eq!((&*applied.status, applied.last_transition_time.0.as_second()), ("True", applied_at));
+}
+
+#[tokio::test(start_paused = true)]
+async fn object_shows_a_recovery_even_if_it_never_showed_the_problem() {
+    let replica = Replica::alone(rolling(2, 3, MOST));
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    agent.join(&socket);
+    replica.settled().await;
+    advance(Duration::from_secs(300)).await;
+
+    socket.send_one(&agent.unhealthy("no route"));
+    let health = Some(ComponentHealth { healthy: true, ..ComponentHealth::default() });
+    socket.send_one(&AgentToServer { health, ..agent.heartbeat() });
+    let recovered_at = opamp_server::now().wall.as_second();
+    replica.settled().await;
+    let status = replica.status(agent.uid);
+    let healthy = find(&status.conditions, ConditionType::Healthy).unwrap();
+    assert_eq!((&*healthy.status, healthy.last_transition_time.0.as_second()), ("True", recovered_at));
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_with_a_problem_gets_its_object_before_those_that_came_earlier() {
+    let replica = Replica::alone(rolling(2, 3, MOST));
+    let mut agents: Vec<_> = (0..1_000).map(|_| (replica.open(), Agent::new())).collect();
+    for (socket, agent) in &mut agents {
+        agent.join(socket);
+    }
+    let (socket, last) = &mut agents[999];
+    socket.send_one(&last.unhealthy("no route"));
+    advance(Duration::from_secs(3)).await;
+    assert!(replica.server.list().len() < 800, "the budget is used up");
+    assert_eq!(replica.condition(last.uid, ConditionType::Healthy), "False, ReportedUnhealthy");
 }

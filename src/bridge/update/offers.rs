@@ -69,7 +69,7 @@ impl AgentUpdate<'_> {
             client: client.principal.as_ref().into(),
             attributes: state.session.record().description.as_ref(),
             namespace: object.map(|object| &*object.namespace),
-            received: received(state.facts.as_deref(), state.session.record()),
+            received: received(state.facts.as_deref(), state.session.record(), &state.assignment),
         };
         let last_offered = object.and_then(|object| object.facts.revision.as_ref());
         let source = AssignmentSource {

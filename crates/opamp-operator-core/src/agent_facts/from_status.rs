@@ -19,10 +19,7 @@ use opamp_operator_api::{
 };
 
 use super::{AgentFacts, ConditionFacts, FailedConfig, RevisionFacts, SessionFacts, SettingsFacts};
-use crate::rollout::{
-    offer_kinds::{prerequisites, result_rules},
-    progress::OfferProgress,
-};
+use crate::rollout::{offer_kinds::result_rules, progress::OfferProgress};
 
 impl AgentFacts {
     /// Returns the facts that a status shows. `joined` is the creation time of the object.
@@ -54,7 +51,7 @@ impl AgentFacts {
             config_applied: condition(ConditionType::ConfigApplied),
             prerequisites: PerKind::from_fn(|kind| condition(result_rules(kind).prerequisite?)?.reason),
             progress: OfferProgress::of(status),
-            revision: status.revision.as_ref().map(|revision| RevisionFacts::from_status(revision, &status.conditions)),
+            revision: status.revision.as_ref().map(RevisionFacts::from_status),
             started_at: status.health.as_ref().and_then(|health| health.started_at.as_ref()).map(|time| time.0),
             attributes: Attributes {
                 identifying: attributes.identifying.into_iter().collect(),
@@ -108,20 +105,17 @@ pub(super) fn parse_offer_hash(digits: &str) -> Option<OfferHash> {
 }
 
 impl RevisionFacts {
-    fn from_status(revision: &AssignedRevision, conditions: &[Condition]) -> Self {
+    fn from_status(revision: &AssignedRevision) -> Self {
         let since = revision.since.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
-        let restarted_at = revision.restarted_at.as_ref().map(|time| time.0);
-        let prerequisites = prerequisites().filter_map(|(_, condition)| find(conditions, condition));
-        let disturbances = prerequisites.map(|condition| condition.last_transition_time.0).chain(restarted_at);
         Self {
             hash: (*revision.hash).into(),
             fleet_uid: (*revision.fleet_uid).into(),
             rollout_epoch: revision.epoch,
             since,
-            undisturbed_since: disturbances.fold(since, Timestamp::max),
+            undisturbed_since: revision.disturbed_at.as_ref().map_or(since, |time| time.0),
             was_unhealthy: revision.was_unhealthy,
             restarts: revision.restarts,
-            restarted_at,
+            restarted_at: revision.restarted_at.as_ref().map(|time| time.0),
             expects_restart: revision.expects_restart,
         }
     }
@@ -129,11 +123,14 @@ impl RevisionFacts {
     /// Returns the value for `status.revision`.
     #[must_use]
     pub fn to_status(&self) -> AssignedRevision {
+        // The API server stores whole seconds.
+        let is_disturbed = self.undisturbed_since.as_second() > self.since.as_second();
         AssignedRevision {
             hash: self.hash.to_string(),
             fleet_uid: self.fleet_uid.to_string(),
             epoch: self.rollout_epoch,
             since: Some(Time(self.since)),
+            disturbed_at: is_disturbed.then_some(Time(self.undisturbed_since)),
             was_unhealthy: self.was_unhealthy,
             restarts: self.restarts,
             expects_restart: self.expects_restart,

@@ -83,3 +83,14 @@ fn object_for_the_plugin_shows_what_the_table_knows() {
     assert_eq!(shown(false), known);
     assert!(!shown(true).is_connected());
 }
+
+#[test]
+fn object_keeps_the_start_of_the_soak() {
+    let assigned = RevisionFacts::assigned("3f9a1c2b07", "edge-uid", 1, time(SINCE));
+    for revision in [assigned.clone(), RevisionFacts { undisturbed_since: time(MOVED), ..assigned }] {
+        let known = AgentFacts { revision: Some(revision), ..served(SINCE, None) };
+        let status = TableEntry { facts: known.clone(), is_unknown: false }.to_object().status.unwrap();
+        let read = AgentFacts::from_status(known.uid, &known.namespace, known.joined, &status);
+        assert_eq!(read.revision, known.revision);
+    }
+}

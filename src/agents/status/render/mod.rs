@@ -19,7 +19,7 @@ use opamp_operator_api::{
         AgentStatus, AttributesStatus, AvailableComponentsStatus, CollectorStatus, ConnectionStatus,
         EffectiveConfigStatus, HealthStatus, Reoffer, SecretName, UnhealthyComponentStatus,
     },
-    condition::{ConditionStatus, ConditionType, find, merge},
+    condition::{ConditionStatus, ConditionType, merge},
     pod::PodReference,
     rollout::AssignedRevision,
 };
@@ -253,21 +253,20 @@ fn conditions(
     }
     if let Some(facts) = &view.facts {
         for condition in &mut conditions {
-            backdate(condition, &previous.conditions, facts);
+            backdate(condition, facts);
         }
     }
     conditions
 }
 
-/// Gives a changed condition the time of its change instead of that of the write, which may be minutes later. A new
-/// leader computes the soak of an agent that has left from these times.
-fn backdate(condition: &mut Condition, previous: &[Condition], facts: &AgentFacts) {
+/// Gives a condition the time of its last change. The write may be minutes later, and the condition may have changed
+/// twice meanwhile. A new leader computes the soak of an agent that has left from these times.
+fn backdate(condition: &mut Condition, facts: &AgentFacts) {
     let soaking = [(ConditionType::Healthy, facts.healthy), (ConditionType::ConfigApplied, facts.config_applied)];
-    let Some((kind, Some(known))) = soaking.into_iter().find(|(kind, _)| condition.type_ == kind.as_str()) else {
+    let Some((_, Some(known))) = soaking.into_iter().find(|(kind, _)| condition.type_ == kind.as_str()) else {
         return;
     };
-    let has_changed = find(previous, kind).is_none_or(|previous| previous.status != condition.status);
-    if has_changed && known.status == ConditionStatus::of(condition) {
+    if known.status == ConditionStatus::of(condition) {
         condition.last_transition_time = Time(known.since);
     }
 }

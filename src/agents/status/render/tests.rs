@@ -7,6 +7,7 @@ use opamp::{
 };
 use opamp_operator_api::{
     agent::{CertificateStatus, NotStored},
+    condition::find,
     reasons::AgentReason,
 };
 use opamp_operator_core::merge_patch::difference;
