@@ -132,9 +132,7 @@ impl Reporter {
         loop {
             sleep(BATCH_INTERVAL).await;
             let heartbeat = self.table.replicas.lock().last_heartbeat(&self.holder).unwrap_or(started_at);
-            let is_lost = |last: Instant| now().instant.saturating_duration_since(last) >= CONTACT_LIMIT;
-            let contacts = [("the API server", heartbeat), ("the leader", *confirmed_at.lock())];
-            let lost = contacts.into_iter().find(|(_, last)| is_lost(*last)).map(|(name, _)| name);
+            let lost = lost_contact(heartbeat, *confirmed_at.lock(), now().instant);
             let next = if lost.is_some() { Contact::CutOff } else { Contact::Connected };
             if next == contact {
                 continue;
@@ -323,5 +321,25 @@ impl Reporting<'_> {
             with_same_attributes: Vec::new(),
             removed: Vec::new(),
         }
+    }
+}
+
+/// Returns whom a replica has not reached for too long, given the times of its last contacts.
+fn lost_contact(api_server: Instant, leader: Instant, now: Instant) -> Option<&'static str> {
+    let contacts = [("the API server", api_server), ("the leader", leader)];
+    contacts.into_iter().find(|(_, last)| now.saturating_duration_since(*last) >= CONTACT_LIMIT).map(|(name, _)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replica_is_cut_off_before_it_has_lacked_either_contact_for_15_seconds() {
+        let start = Instant::now();
+        let [after_election, now] = [10_000, 14_500].map(|millis| start + Duration::from_millis(millis));
+        assert_eq!(lost_contact(start, start, after_election), None);
+        assert_eq!(lost_contact(start, now, now), Some("the API server"));
+        assert_eq!(lost_contact(now, start, now), Some("the leader"));
     }
 }

@@ -253,7 +253,7 @@ async fn viewers_share_one_overview_that_merges_the_changes_of_250_ms() {
 }
 
 #[tokio::test]
-async fn only_opening_an_agent_reads_from_the_api_server() {
+async fn only_opening_an_agent_reads_its_object_which_may_be_missing() {
     let api_server = ApiServer::with_kinds([Agent::crd()]);
     api_server.put("agents", applied(1));
     let leader = tokio::sync::watch::Sender::default();
@@ -280,4 +280,11 @@ async fn only_opening_an_agent_reads_from_the_api_server() {
         let methods: Vec<_> = api_server.take_requests().into_iter().map(|request| request.method).collect();
         assert_eq!(methods, expected);
     }
+
+    api_server.delete("agents", "shop", "01900000-0000-7000-8000-000000000001");
+    let request = Request::get("/agent?agent=shop/01900000-0000-7000-8000-000000000001").header("host", "localhost");
+    let request = request.body(axum::body::Body::empty()).unwrap();
+    let mut response = tower::ServiceExt::oneshot(server.router(), request).await.unwrap();
+    let page = format!("{:?}", response.frame().await);
+    assert!(page.contains("host-1") && page.contains("has no Agent object"), "{page}");
 }

@@ -350,7 +350,10 @@ mod tests {
     use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
     use kube::runtime::watcher::Event;
     use opamp_operator_api::agent_fleet::AgentFleet;
-    use opamp_operator_core::{fixtures::fleet, fleets::Policy};
+    use opamp_operator_core::{
+        fixtures::fleet,
+        fleets::{Policy, fleet::AnonymousNamespaces},
+    };
     use serde_json::{Value, json};
 
     use super::*;
@@ -475,6 +478,19 @@ mod tests {
         let other = snapshot(&[("shop", "edge", 1), ("bank", "edge", 0)], 3);
         check(&mut planner, &other, "another priority", &["update shop"]);
         check(&mut planner, &snapshot(&[("shop", "edge", 1)], 4), "a fleet is gone", &["update shop", "update bank"]);
+    }
+
+    #[test]
+    fn offline_agent_is_read_only_if_its_fleet_would_be_another() {
+        let all = agents([agent(1, "shop", "False", 1)]);
+        let policy = Policy { anonymous: AnonymousNamespaces::All, ..Policy::default() };
+        let (mut planner, mut liveness) = (CleanupPlanner::default(), ReplicaLiveness::default());
+        for (generation, priority, expected) in [(1, -2, &[][..]), (2, -1, &[]), (3, 1, &["update shop"])] {
+            let fleets = [fleet("shop", "edge"), FleetEntry { priority, ..fleet("shop", "other") }];
+            let fleets = FleetSnapshot::new(fleets.map(Arc::new).into(), policy.clone(), generation);
+            planner.update_matching_rules(&fleets, &all);
+            assert_eq!(tasks(&mut planner, &all, &mut liveness, Instant::now()), expected, "{priority}");
+        }
     }
 
     #[test]

@@ -301,6 +301,22 @@ mod tests {
     }
 
     #[test]
+    fn member_stays_up_to_date_while_it_is_assigned_a_revision_with_the_same_offer() {
+        let (shown, next) = ("77aa0e1944".to_owned(), "5be0c1d2aa".to_owned());
+        let offered = RevisionReferences {
+            current: Some(next.clone()),
+            update: Some(next.clone()),
+            threshold: Threshold::All,
+            rollout_epoch: 3,
+            attempt: None,
+        };
+        let members = facts([member(1), member(2)]);
+        let unchanged = UnchangedOffers { revisions: [shown, next], affected: vec![members[1].uid] };
+        let up_to_date = |unchanged| count(&members, "edge-uid", &offered, unchanged, NOW).counts.up_to_date;
+        assert_eq!((up_to_date(Some(&unchanged)), up_to_date(None)), (1, 0));
+    }
+
+    #[test]
     fn fleet_counters_reflect_agent_status() {
         let mut incapable = member(1);
         incapable["status"]["capabilities"] = json!([]);
