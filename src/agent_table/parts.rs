@@ -98,8 +98,10 @@ impl ReplicaParts {
         let known = self.parts.get(&replica);
         let is_delayed = known.is_some_and(|part| sequence <= part.sequence);
         let can_continue = known.is_some_and(|part| part.state != PartState::Gone);
+        let lacks_listing = listing != Listing::Begins && !can_continue;
         let is_known = |facts: &Arc<AgentFacts>| known.is_some_and(|part| part.agents.contains_key(&facts.uid));
-        if is_delayed || listing != Listing::Begins && !can_continue || !with_same_attributes.iter().all(is_known) {
+        let lacks_attributes = !with_same_attributes.iter().all(is_known);
+        if is_delayed || lacks_listing || lacks_attributes {
             return Err(BatchRefusal::OutOfSequence);
         }
 

@@ -104,7 +104,7 @@ impl Bridge {
         in_batches(self.agents.uids(), |uid| {
             // An agent that has moved here may wait until this replica has caught up with its previous one.
             let may_wait = || self.agents.inspect(uid, |state| state.assignment.deadline().is_some()) == Some(true);
-            if change.as_ref().is_none_or(|change| change.concerns(&uid)) || may_wait() {
+            if change.as_ref().is_none_or(|change| change.affects(&uid)) || may_wait() {
                 self.reconcile(uid);
             }
         })

@@ -1,4 +1,4 @@
-//! Finds the agents that a step or a rollback concerns, without looking at their state. A step for one agent would
+//! Finds the agents that a step or a rollback affects, without looking at their state. A step for one agent would
 //! otherwise cost each replica as much as a step for all.
 
 use std::sync::Arc;
@@ -64,7 +64,7 @@ impl ThresholdChange {
 
     /// Returns whether this agent gets or loses the update, if it is a member of the fleet.
     #[must_use]
-    pub fn concerns(&self, uid: &InstanceUid) -> bool {
+    pub fn affects(&self, uid: &InstanceUid) -> bool {
         let bucket = Bucket::of(uid, &self.fleet_uid, &self.update);
         self.before.includes(bucket) != self.after.includes(bucket)
     }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn step_and_rollback_concern_exactly_the_agents_whose_revision_changes() {
+    fn step_and_rollback_affect_exactly_the_agents_whose_revision_changes() {
         let quarter = Threshold::Below(1 << 62);
         for (before, after) in [(quarter, HALF), (HALF, Threshold::All), (HALF, Threshold::NONE)] {
             let (before, after) = (in_step(1, before), in_step(2, after));
@@ -121,13 +121,13 @@ mod tests {
             for uid in (1..=100).filter_map(|byte| InstanceUid::from_wire(&[byte; 16])) {
                 let [had, gets] =
                     [&before, &after].map(|it| it.for_agent(&uid, |_| None, "edge-uid", |it| it.hash().short()));
-                assert_eq!(change.concerns(&uid), had != gets);
+                assert_eq!(change.affects(&uid), had != gets);
             }
         }
     }
 
     #[test]
-    fn any_other_change_may_concern_all_agents() {
+    fn any_other_change_may_affect_all_agents() {
         let before = snapshot(1, vec![edge(in_step(1, HALF))]);
         let next = || in_step(2, Threshold::All);
         for (case, after) in [
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn step_after_a_selector_may_concern_all_agents() {
+    fn step_after_a_selector_may_affect_all_agents() {
         let [before, after] = [(1, HALF), (2, Threshold::All)].map(|(step, threshold)| {
             let attempt = Some(attempt(1, step.into(), Some(AttributeSelector::default())));
             snapshot(step.into(), vec![edge(Revisions { attempt, ..in_step(step, threshold) })])
