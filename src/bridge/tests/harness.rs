@@ -69,7 +69,7 @@ pub(super) struct Replica {
     pub(super) server: AgentObjects,
     pub(super) fleet_cache: Arc<FleetCache>,
     pub(super) index: AgentCache,
-    writer: StatusWriter,
+    pub(super) writer: StatusWriter,
     pub(super) credentials: Arc<FakeCredentials>,
     pub(super) certificates: CertificateCache,
     pub(super) requests: Arc<FakeSubmitter>,

@@ -21,6 +21,7 @@ use super::{
     fleets::FleetBuilder as _,
     harness::{Agent, Replica, advance, fleet, offered, patches, text},
 };
+use crate::kubernetes::RateLimits;
 
 const MOST: Threshold = Threshold::Below(u64::MAX);
 
@@ -265,11 +266,12 @@ async fn object_shows_a_recovery_even_if_it_never_showed_the_problem() {
     let replica = Replica::alone(rolling(2, 3, MOST));
     let (socket, mut agent) = (replica.open(), Agent::new());
     agent.join(&socket);
+    let health = Some(ComponentHealth { healthy: true, ..ComponentHealth::default() });
+    socket.send_one(&AgentToServer { health: health.clone(), ..agent.heartbeat() });
     replica.settled().await;
     advance(Duration::from_secs(300)).await;
 
     socket.send_one(&agent.unhealthy("no route"));
-    let health = Some(ComponentHealth { healthy: true, ..ComponentHealth::default() });
     socket.send_one(&AgentToServer { health, ..agent.heartbeat() });
     let recovered_at = opamp_server::now().wall.as_second();
     replica.settled().await;
@@ -281,13 +283,16 @@ async fn object_shows_a_recovery_even_if_it_never_showed_the_problem() {
 #[tokio::test(start_paused = true)]
 async fn agent_with_a_problem_gets_its_object_before_those_that_came_earlier() {
     let replica = Replica::alone(rolling(2, 3, MOST));
-    let mut agents: Vec<_> = (0..1_000).map(|_| (replica.open(), Agent::new())).collect();
+    for _ in 0..RateLimits::default().burst {
+        replica.writer.requests().write(async { Ok(()) }).await.unwrap();
+    }
+    let mut agents: Vec<_> = (0..500).map(|_| (replica.open(), Agent::new())).collect();
     for (socket, agent) in &mut agents {
         agent.join(socket);
     }
-    let (socket, last) = &mut agents[999];
+    let (socket, last) = &mut agents[499];
     socket.send_one(&last.unhealthy("no route"));
     advance(Duration::from_secs(3)).await;
-    assert!(replica.server.list().len() < 800, "the budget is used up");
+    assert!(replica.server.list().len() <= 150, "50 writes each second");
     assert_eq!(replica.condition(last.uid, ConditionType::Healthy), "False, ReportedUnhealthy");
 }
