@@ -2627,7 +2627,7 @@ spec:
               maxDelay:
                 description: |-
                   How long a change of the agent may take to show here, such as `4m`.
-                  Present if its replica has more Agents than it may write at once.
+                  Present if its replica needs 10 seconds or more to write all its Agents.
                   Failures come first. The status of the fleet is always up to date.
                 maxLength: 32
                 type: string

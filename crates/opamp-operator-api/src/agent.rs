@@ -166,7 +166,7 @@ pub struct AgentStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connection: Option<ConnectionStatus>,
     /// How long a change of the agent may take to show here, such as `4m`.
-    /// Present if its replica has more Agents than it may write at once.
+    /// Present if its replica needs 10 seconds or more to write all its Agents.
     /// Failures come first. The status of the fleet is always up to date.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 32))]

@@ -40,6 +40,9 @@ pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatu
             let agents = status.agents.clone().unwrap_or_default();
             let unknown = match agents.unknown {
                 Some(unknown) => format!("the state of {unknown} of {} agents is unknown", agents.matched),
+                None if rollout.agents.lost > 0 => {
+                    format!("{} agents of the step have not returned since the leader changed", rollout.agents.lost)
+                }
                 None => "the fleet may have agents whose state is unknown".into(),
             };
             if phase == RolloutPhase::Completed {

@@ -226,7 +226,9 @@ fn lost_canary_is_unknown_for_three_default_polls_even_with_a_short_deadline() {
     let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
     fleet.fleet.spec.rollout.progress_deadline = "10s".into();
     fleet.forget(canary);
-    assert_eq!([fleet.run(85), fleet.run(5)], [AgentsUnknown, RolledBack]);
+    assert_eq!(fleet.run(85), AgentsUnknown);
+    assert!(fleet.message().starts_with("1 agents of the step have not returned"), "{}", fleet.message());
+    assert_eq!(fleet.run(5), RolledBack);
 }
 
 #[test]
