@@ -20,7 +20,7 @@ use http_body_util::BodyExt as _;
 use kube::{Api, Client};
 use maud::html;
 use opamp_operator_api::agent::Agent;
-use opamp_operator_core::agent_facts::{AgentFacts, Coverage, TableEntry, WITHOUT_OBJECT_PATH};
+use opamp_operator_core::agent_facts::{AgentFacts, TableEntry, TableLine, WITHOUT_OBJECT_PATH};
 use opamp_server::work::off_runtime;
 use serde_json::json;
 use tokio::{sync::watch, time::timeout};
@@ -214,11 +214,14 @@ async fn agent(State(server): State<Arc<UiServer>>, selection: ViewerSelection) 
     Html(markup.0)
 }
 
-/// Sends the facts of the agents without an object to the plugin, as one line of JSON each. An empty line ends them.
+/// Sends the agents without an object to the plugin. It does not wait for silent replicas: users need it most right
+/// after a failure.
 async fn without_object(State(server): State<Arc<UiServer>>) -> Response {
-    if !server.table.is_leading() || server.table.review().coverage == Coverage::Partial {
-        return (StatusCode::SERVICE_UNAVAILABLE, "no leader has heard from all replicas; try again\n").into_response();
+    if !server.table.is_leading() {
+        return (StatusCode::SERVICE_UNAVAILABLE, "the operator has no leader; try again\n").into_response();
     }
+    server.table.wait_for_listings().await;
+    let end = TableLine::End { silent_replicas: server.table.review().silent_replicas };
     let lacks_object = |agent: &Arc<AgentFacts>| {
         server.objects.get(&agent.uid).iter().all(|object| object.namespace != agent.namespace)
     };
@@ -227,11 +230,11 @@ async fn without_object(State(server): State<Arc<UiServer>>) -> Response {
         agents.filter(|agent| !agent.lacks_attributes).filter(lacks_object).collect()
     });
     // All lines together can have 100 MB.
-    let lines = stream::iter(agents).map(|agent| {
-        let entry = TableEntry { facts: AgentFacts::clone(&agent), is_unknown: agent.is_unknown };
-        serde_json::to_string(&entry).map(|line| line + "\n")
+    let entries = stream::iter(agents).map(|agent| {
+        TableLine::Agent(Box::new(TableEntry { facts: AgentFacts::clone(&agent), is_unknown: agent.is_unknown }))
     });
-    Body::from_stream(lines.chain(stream::iter([Ok("\n".into())]))).into_response()
+    let lines = entries.chain(stream::iter([end])).map(|line| serde_json::to_string(&line).map(|text| text + "\n"));
+    Body::from_stream(lines).into_response()
 }
 
 /// Checks the host against DNS rebinding, and the origin against requests of other sites. The port can be any.

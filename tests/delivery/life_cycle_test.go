@@ -276,11 +276,16 @@ func reinstall(t *testing.T) {
 }
 
 func pluginReadsTheTable(t *testing.T) {
+	previous := strings.Join(replicas(t), " ")
 	run(t, "helm upgrade opamp-operator "+chart+" -n opamp-system --set config.max-agents=1 --wait")
+	// These replicas would still create an object for each agent.
+	waitFor(t, "kubectl -n opamp-system get pods --ignore-not-found "+previous, "^$")
 	run(t, "kubectl delete --raw /apis/opamp.dev/v1alpha1/namespaces/telemetry/agents > /dev/null")
 	waitFor(t, "kubectl create -f "+testdata+"agents.yaml", "created")
 	const counts = "kubectl -n telemetry get fleet load -o jsonpath='{.status.agents.connected} {.status.agents.withoutObject}'"
 	waitFor(t, counts, "^300 [1-9]")
+	// The uninstalled replicas have lost their rights before they could delete their Leases. The answer must not wait for them.
+	run(t, "timeout 30 kubectl opamp explain agent host-299")
 	waitFor(t, "kubectl opamp explain agent host-299", `(?s)Object:? +none.*Fleet:? +load.*Connected +True`)
 	waitFor(t, "kubectl opamp plan -f "+testdata+"load-change.yaml", "300 agents get a new configuration")
 	fails(t, "kubectl opamp explain agent host-299 --operator-namespace default", "only the leader knows")

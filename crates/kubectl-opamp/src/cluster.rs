@@ -182,13 +182,19 @@ impl<'a> Cluster<'a> {
         let fleets = api.namespace().map_or_else(|| Api::all(self.client.clone()), |it| Api::namespaced(client, it));
         let fleets = list(&fleets, "").await?;
         let incomplete: Vec<_> = fleets.iter().filter(|fleet| lacks_objects(fleet)).collect();
-        if !incomplete.is_empty() {
-            let found = members_without_object(&incomplete, self).await;
-            agents =
-                found.with_context(|| format!("{name} has no Agent object, and only the leader knows the others"))?;
-            agents.retain(is_named);
+        if incomplete.is_empty() {
+            return only(name, agents);
         }
-        only(name, agents)
+        let excerpt = members_without_object(&incomplete, self).await;
+        let mut excerpt =
+            excerpt.with_context(|| format!("{name} has no Agent object, and only the leader knows the others"))?;
+        excerpt.agents.retain(is_named);
+        if excerpt.agents.is_empty()
+            && let Some(gap) = excerpt.gap()
+        {
+            bail!("{name} has no Agent object, and {gap}; try again in a minute");
+        }
+        only(name, excerpt.agents)
     }
 }
 

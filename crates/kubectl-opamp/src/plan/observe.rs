@@ -116,7 +116,11 @@ async fn add_members_without_object(change: &mut ClusterChange, cluster: &Cluste
         return;
     }
     match members_without_object(&incomplete, cluster).await {
-        Ok(mut agents) => {
+        Ok(excerpt) => {
+            if let Some(gap) = excerpt.gap() {
+                notes.push(format!("The plan may omit agents without an object, because {gap}."));
+            }
+            let mut agents = excerpt.agents;
             // An agent may have got its object in between.
             let listed: BTreeSet<_> = change.agents.iter().map(ObjectKey::of).collect();
             agents.retain(|agent| !listed.contains(&ObjectKey::of(agent)));

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     news::{Coverage, News},
-    table_entry::{TableEntry, WITHOUT_OBJECT_PATH},
+    table_entry::{TableEntry, TableLine, WITHOUT_OBJECT_PATH},
 };
 use crate::{agent_summary::Interner, rollout::progress::OfferProgress};
 

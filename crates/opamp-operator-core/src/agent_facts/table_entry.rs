@@ -11,8 +11,20 @@ use serde::{Deserialize, Serialize};
 use super::{AgentFacts, ConditionFacts, RevisionFacts};
 use crate::rollout::progress::OfferProgress;
 
-/// The path on the port of the live page that returns a [`TableEntry`] in each line.
+/// The path on the port of the live page that returns a [`TableLine`] in each line, as JSON.
 pub const WITHOUT_OBJECT_PATH: &str = "/agents-without-object";
+
+/// One line of the leader's answer.
+#[derive(Debug, Deserialize, Serialize)]
+pub enum TableLine {
+    /// An agent without an object.
+    Agent(Box<TableEntry>),
+    /// The last line. An answer without it was cut off.
+    End {
+        /// The replicas from which the leader has no news. The answer may lack their agents.
+        silent_replicas: Vec<String>,
+    },
+}
 
 /// One agent in the leader's table.
 #[derive(Debug, Deserialize, Serialize)]
