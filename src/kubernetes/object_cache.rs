@@ -141,6 +141,11 @@ impl<T, Key: ObjectCacheKey> ObjectCache<T, Key> {
         self.known.iter().map(|(key, known)| (key, &known.object))
     }
 
+    /// Iterates over all objects, to change them.
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.known.values_mut().map(|known| &mut known.object)
+    }
+
     /// Iterates over the objects from this key on.
     pub fn iter_from(&self, first: Key) -> impl Iterator<Item = (&Key, &T)> {
         self.known.range(first..).map(|(key, known)| (key, &known.object))

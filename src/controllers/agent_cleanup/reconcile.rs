@@ -69,7 +69,7 @@ fn plan_round(planner: &mut CleanupPlanner, context: &LeaderContext) -> DueClean
     let agents = context.replica.agents.all();
     let mut liveness = context.replica.replicas.lock();
     if !liveness.is_listed() {
-        liveness.restart_observation(now);
+        liveness.record_outage(now);
     }
     planner.update_matching_rules(&context.replica.fleet_cache.load(), &agents);
     let retention = |agent: &AgentSummary| retention_period(agent, agents.len(), context);

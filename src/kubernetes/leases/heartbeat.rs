@@ -88,7 +88,7 @@ pub async fn watch_replicas(liveness: &Mutex<ReplicaLiveness>, watches: &WatchCl
         match event {
             Some(event) => liveness.lock().apply(event, Instant::now().into_std()),
             // The watch has failed, so heartbeats may be missing although their replica is alive.
-            None => liveness.lock().restart_observation(Instant::now().into_std()),
+            None => liveness.lock().record_outage(Instant::now().into_std()),
         }
     }
 }

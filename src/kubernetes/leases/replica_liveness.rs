@@ -27,6 +27,15 @@ struct ObservedLease {
     address: Option<SocketAddr>,
     /// When the last heartbeat was seen.
     renewed_at: Instant,
+    /// How much of the time since then the watch has not worked.
+    unobserved: Duration,
+}
+
+impl ObservedLease {
+    /// Returns how long the Lease has been observed without a heartbeat.
+    fn silence(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.renewed_at).saturating_sub(self.unobserved)
+    }
 }
 
 /// A replica that has a Lease and is not gone.
@@ -45,13 +54,13 @@ pub struct KnownReplica {
 pub struct ReplicaLiveness {
     leases: ObjectCache<ObservedLease>,
     missing_since: BTreeMap<HolderIdentity, Instant>,
-    /// When the observation started again.
-    restarted_at: Option<Instant>,
+    /// When the watch last delivered a Lease, or failed.
+    accounted_until: Option<Instant>,
 }
 
 impl Default for ReplicaLiveness {
     fn default() -> Self {
-        Self { leases: ObjectCache::new([None]), missing_since: BTreeMap::new(), restarted_at: None }
+        Self { leases: ObjectCache::new([None]), missing_since: BTreeMap::new(), accounted_until: None }
     }
 }
 
@@ -59,6 +68,10 @@ impl ReplicaLiveness {
     /// Processes an event of the watch on the replicas' Leases. Only a new `resourceVersion` is a heartbeat. A replica
     /// that shuts down in an orderly way deletes its Lease.
     pub fn apply(&mut self, event: Event<Lease>, now: Instant) {
+        // `Init` comes before the request to the server, so it does not show that the watch works.
+        if !matches!(event, Event::Init) {
+            self.accounted_until = Some(now);
+        }
         self.leases.apply(&None, event, |lease| {
             let address = lease.annotations().get(ADDRESS_ANNOTATION).and_then(|address| address.parse().ok());
             let identity = lease.spec.and_then(|spec| spec.holder_identity);
@@ -66,6 +79,7 @@ impl ReplicaLiveness {
                 holder: identity.as_deref().and_then(HolderIdentity::parse),
                 address,
                 renewed_at: now,
+                unobserved: Duration::ZERO,
             })
         });
     }
@@ -76,24 +90,21 @@ impl ReplicaLiveness {
         self.leases.is_complete()
     }
 
-    /// Restarts the observation of all Leases. While the API server could not be watched, heartbeats may have been
-    /// missed.
-    pub fn restart_observation(&mut self, now: Instant) {
+    /// Records that the watch has not worked since its last event, so that heartbeats may have been missed. The silence
+    /// before that still counts. Otherwise, rollouts would wait for a dead replica as long as the watch fails now and then.
+    pub fn record_outage(&mut self, now: Instant) {
         self.missing_since.clear();
-        self.restarted_at = Some(now);
-    }
-
-    /// Returns how long a Lease has been observed without a heartbeat.
-    fn silence(&self, lease: &ObservedLease, now: Instant) -> Duration {
-        let since = self.restarted_at.map_or(lease.renewed_at, |restarted_at| restarted_at.max(lease.renewed_at));
-        now.saturating_duration_since(since)
+        let Some(since) = self.accounted_until.replace(now) else { return };
+        for lease in self.leases.values_mut() {
+            lease.unobserved += now.saturating_duration_since(since);
+        }
     }
 
     /// Returns the replicas that may still serve agents.
     #[must_use]
     pub fn replicas(&self, now: Instant) -> Vec<KnownReplica> {
         let known = |lease: &ObservedLease| {
-            let silence = self.silence(lease, now);
+            let silence = lease.silence(now);
             if silence >= STOPPED_AFTER {
                 return None;
             }
@@ -114,7 +125,7 @@ impl ReplicaLiveness {
     #[must_use]
     pub fn is_alive(&self, holder: &HolderIdentity, now: Instant) -> bool {
         let mut leases = self.leases.iter().map(|(_, lease)| lease);
-        leases.any(|lease| lease.holder.as_ref() == Some(holder) && self.silence(lease, now) < LEASE_DURATION)
+        leases.any(|lease| lease.holder.as_ref() == Some(holder) && lease.silence(now) < LEASE_DURATION)
     }
 
     /// Returns which holders have been missing for at least [`GONE_AFTER`]. `claiming` are all holders that own the
@@ -130,7 +141,7 @@ impl ReplicaLiveness {
     /// Returns the Leases of replicas that have stopped, each with its `resourceVersion`. They can be deleted.
     #[must_use]
     pub fn expired(&self, now: Instant) -> Vec<(ObjectKey, String)> {
-        let expired = self.leases.iter().filter(|(_, lease)| self.silence(lease, now) >= STOPPED_AFTER);
+        let expired = self.leases.iter().filter(|(_, lease)| lease.silence(now) >= STOPPED_AFTER);
         expired.map(|(key, _)| (key.clone(), self.leases.version(key).unwrap_or_default().to_owned())).collect()
     }
 }
@@ -195,14 +206,32 @@ mod tests {
     }
 
     #[test]
-    fn api_server_outage_restarts_replica_liveness_timers() {
+    fn outage_of_the_api_server_is_no_silence_of_a_replica() {
         let replica = holder("replica-0", "1111111111");
         let outage = |at: u64, liveness: &mut ReplicaLiveness, now| match at {
             0 => liveness.apply(Event::Apply(lease(&replica, "1")), now),
-            69 => liveness.restart_observation(now),
+            69 => liveness.record_outage(now),
             _ => {}
         };
         assert_eq!(gone_at(outage, &replica, 1_000), Some(69 + 10 + 60));
+    }
+
+    #[test]
+    fn watch_that_fails_now_and_then_does_not_keep_a_dead_replica() {
+        let (dead, alive) = (holder("replica-0", "1111111111"), holder("replica-1", "1111111111"));
+        let start = Instant::now();
+        let mut liveness = ReplicaLiveness::default();
+        liveness.apply(Event::Apply(lease(&dead, "0")), start);
+        let forgotten_at = (1..1_000).find(|second| {
+            let now = start + Duration::from_secs(*second);
+            if second.is_multiple_of(30) {
+                liveness.record_outage(now);
+            } else {
+                liveness.apply(Event::Apply(lease(&alive, &second.to_string())), now);
+            }
+            liveness.replicas(now).len() == 1
+        });
+        assert_eq!(forgotten_at, Some(10 + 60 + 2), "two failures have hidden one second each");
     }
 
     #[test]
