@@ -242,6 +242,12 @@ impl Gateway {
 }
 
 impl Truth {
+    /// Returns the age of the oldest result that a status lacks, if it counts this many agents with the version.
+    pub fn lag(&self, version: &str, counted: usize) -> Duration {
+        let oldest_missing = self.applied.get(version).and_then(|applied| applied.get(counted));
+        oldest_missing.map(Instant::elapsed).unwrap_or_default()
+    }
+
     fn change_health(&mut self, agent: &mut Agent) {
         agent.is_healthy = !agent.is_healthy;
         self.health_changes += 1;

@@ -80,6 +80,13 @@ fn phase(status: &AgentFleetStatus) -> Option<RolloutPhase> {
     status.rollout.as_ref().map(|rollout| rollout.phase)
 }
 
+/// Returns how many agents have applied the update, according to the status. Those outside of the step are up to date, too.
+fn counted_with_update(status: &AgentFleetStatus) -> usize {
+    let (Some(agents), Some(rollout)) = (&status.agents, &status.rollout) else { return 0 };
+    let outside_of_step = agents.matched - rollout.agents.given;
+    usize::try_from(agents.up_to_date - outside_of_step).unwrap_or_default()
+}
+
 impl Benchmark {
     async fn start(arguments: &Arguments) -> anyhow::Result<Self> {
         let (program, flags) = (arguments.operator.clone(), arguments.flags.clone());
@@ -104,7 +111,7 @@ impl Benchmark {
         Ok(())
     }
 
-    /// Connects all agents at once. The lag is the age of the oldest result that `upToDate` does not count yet.
+    /// Connects all agents at once.
     async fn join(&self, arguments: &Arguments) -> anyhow::Result<()> {
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(self.cluster.ca().await?.as_bytes()) {
@@ -124,8 +131,7 @@ impl Benchmark {
         wait_until("all agents are counted", async || {
             let counted = usize::try_from(self.cluster.status().await?.agents.unwrap_or_default().up_to_date)?;
             let truth = self.truth.borrow();
-            let oldest_missing = truth.applied.get("first").and_then(|applied| applied.get(counted));
-            lag = lag.max(oldest_missing.map(Instant::elapsed).unwrap_or_default());
+            lag = lag.max(truth.lag("first", counted));
             Ok(counted == truth.total)
         })
         .await?;
@@ -175,6 +181,7 @@ impl Benchmark {
         let before = self.cluster.status().await?.current_revision;
         let (start, cpu_time) = (Instant::now(), leader.cpu_time()?);
         self.cluster.roll_out("second", &steps).await?;
+        let mut lag = Duration::ZERO;
         wait_until("the rollout is completed", async || {
             let status = self.cluster.status().await?;
             ensure!(
@@ -182,12 +189,14 @@ impl Benchmark {
                 "a good change has failed: {:?}",
                 status.failures
             );
+            lag = lag.max(self.truth.borrow().lag("second", counted_with_update(&status)));
             Ok(status.current_revision != before)
         })
         .await?;
         let soaks = SOAK * u32::try_from(steps.len())?;
         print_seconds("a good rollout, beyond the sum of its soaks", start.elapsed().saturating_sub(soaks));
         print_seconds("the leader's CPU time for it", leader.cpu_time()?.saturating_sub(cpu_time));
+        print_seconds("during its steps, the counters are behind the truth, at most", lag);
         Ok(())
     }
 
