@@ -73,6 +73,13 @@ pub struct TableVersion {
     objects: u64,
 }
 
+impl TableVersion {
+    /// Returns whether both have the same reports of the replicas. The Agent objects may differ.
+    pub fn has_same_reports(self, other: Self) -> bool {
+        self.parts == other.parts
+    }
+}
+
 /// The time in which this replica is the leader. Dropping it empties the table.
 pub struct Term<'a>(&'a AgentTable);
 

@@ -109,13 +109,15 @@ fn update(context: &LeaderContext, read_at: &mut Instant) -> Vec<ObjectKey> {
     let pause = if is_rolling_out { pause_for(previous.total()) } else { MAX_PASS_INTERVAL };
 
     let news = table.review();
-    let members = if table.version() == previous.version {
-        Arc::new(Members { news, ..Members::clone(&previous) })
-    } else if read_at.elapsed() >= pause {
+    let version = table.version();
+    let members = if version != previous.version && read_at.elapsed() >= pause {
         let members = Members::read(table, news);
         // On a busy machine, a pass can take longer than the pause.
         *read_at = Instant::now();
         Arc::new(members)
+    } else if version.has_same_reports(previous.version) {
+        // The objects of a large fleet change for minutes after a step. They are no news, so no soak waits for them.
+        Arc::new(Members { news, ..Members::clone(&previous) })
     } else {
         Arc::clone(&previous)
     };
