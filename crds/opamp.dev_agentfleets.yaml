@@ -1392,8 +1392,14 @@ spec:
                     maxLength: 5
                     type: string
                   stepStartedAt:
-                    description: When the step began.
+                    description: When the step began, or its last wave.
                     format: date-time
+                    type: string
+                  targetThreshold:
+                    description: |-
+                      The `threshold` that this step will reach. Present only while a step
+                      that adds more than 10,000 agents has waves left.
+                    maxLength: 18
                     type: string
                   threshold:
                     description: |-

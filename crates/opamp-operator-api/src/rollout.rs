@@ -218,6 +218,11 @@ pub struct RolloutStatus {
     /// agent and the revision.
     #[schemars(length(max = 18))]
     pub threshold: String,
+    /// The `threshold` that this step will reach. Present only while a step
+    /// that adds more than 10,000 agents has waves left.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 18))]
+    pub target_threshold: Option<String>,
     /// The step and the number of steps, such as `2/4`. The step is 0 until
     /// the first one begins.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -233,7 +238,7 @@ pub struct RolloutStatus {
     /// When the attempt started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Time>,
-    /// When the step began.
+    /// When the step began, or its last wave.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step_started_at: Option<Time>,
     /// Identifies the last leader that has counted `agents` with news of all of

@@ -8,7 +8,7 @@
 //! | What has the agent done with its offers? | [`progress`], [`offer_kinds`] |
 //! | Has the update succeeded or failed on this agent? | [`verdict`] |
 //! | Does the step pass, wait or stop? What do the commands of users do? | [`planner`] |
-//! | Who is in the next step? | [`steps`]; [`preview`] lists all steps in advance |
+//! | Who is in the next step, and in its next wave? | [`steps`]; [`preview`] lists all steps in advance |
 //! | Which revisions are kept? | [`history`] |
 //! | What do users read about it? | [`readiness`] |
 //!

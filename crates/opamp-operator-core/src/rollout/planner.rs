@@ -20,7 +20,7 @@ use opamp_operator_api::{
 
 use super::{
     history::{self, short},
-    steps::{NextStep, next_step, substitute},
+    steps::{NextStep, next_step, next_wave, substitute},
     verdict::{StepCriteria, StepEvaluation, after, is_crash_loop, poll_deadline},
 };
 use crate::{
@@ -35,6 +35,10 @@ use crate::{
 
 /// How long the agents that a new fleet selects may take to join it.
 const JOIN_PERIOD: Duration = Duration::from_secs(5);
+
+/// Older news means that the replicas or the leader are still busy with the answers to earlier waves. Without load, it
+/// is up to two seconds old.
+const MAX_NEWS_AGE_FOR_WAVE: Duration = Duration::from_secs(3);
 
 /// What the planner needs in addition to the fleet.
 #[derive(Clone, Copy, Debug)]
@@ -264,6 +268,11 @@ impl RolloutPlanner<'_> {
             return Some(FleetReason::AgentsUnknown);
         }
 
+        if let Some(target) = self.rollout.target_threshold.as_deref().and_then(Threshold::parse) {
+            self.continue_waves(target, affected);
+            return Some(FleetReason::RollingOut);
+        }
+
         let is_for_all = Threshold::of(&self.rollout) == Threshold::All;
         let is_proven = succeeded > 0 || self.rollout.at_once || is_for_all && total == 0;
         let is_passed = !has_begun || is_proven && failed + pending <= tolerated;
@@ -318,9 +327,9 @@ impl RolloutPlanner<'_> {
 
     fn pass_step(&mut self, affected: &[AffectedAgent]) -> Option<FleetReason> {
         match self.next_step(affected) {
-            NextStep::Begin(number, threshold) => {
-                self.begin_step(number, threshold);
-                self.evaluate(affected);
+            NextStep::Begin(number, target) => {
+                self.enter_step(number);
+                self.begin_wave(target, affected);
                 Some(FleetReason::RollingOut)
             }
             NextStep::Wait if !affected.is_empty() => Some(FleetReason::WaitingForAgents),
@@ -330,6 +339,30 @@ impl RolloutPlanner<'_> {
                 None
             }
         }
+    }
+
+    /// Begins the next wave of a large step, unless a failure of the earlier ones could be hidden in a queue.
+    fn continue_waves(&mut self, target: Threshold, affected: &[AffectedAgent]) {
+        if !self.may_add_agents() {
+            return;
+        }
+        let is_news_late = after(self.inputs.news.until, MAX_NEWS_AGE_FOR_WAVE) < self.now;
+        // An operator that is always late must still complete the step.
+        if is_news_late && self.inputs.news.until < self.step_started_at() {
+            self.deadline = Some(self.step_started_at());
+            return;
+        }
+        self.begin_wave(target, affected);
+    }
+
+    fn begin_wave(&mut self, target: Threshold, affected: &[AffectedAgent]) {
+        let threshold = next_wave(target, &self.rollout, affected);
+        self.set_threshold(threshold);
+        if threshold < target {
+            self.rollout.target_threshold = Some(target.to_string());
+        }
+        self.rollout.step_started_at = Some(Time(self.now));
+        self.evaluate(affected);
     }
 
     /// Records the verdicts of the agents in the step. Returns how many of them are unknown.
@@ -409,10 +442,16 @@ impl RolloutPlanner<'_> {
         after(start, (soak + silence + progress_deadline) * 2)
     }
 
+    /// Begins a step without waves.
     fn begin_step(&mut self, number: usize, threshold: Threshold) {
-        let steps = self.fleet.spec.rollout.steps.len();
-        (self.rollout.step, self.rollout.step_started_at) = (format!("{number}/{steps}"), Some(Time(self.now)));
+        self.enter_step(number);
         self.set_threshold(threshold);
+        self.rollout.step_started_at = Some(Time(self.now));
+    }
+
+    fn enter_step(&mut self, number: usize) {
+        let steps = self.fleet.spec.rollout.steps.len();
+        self.rollout.step = format!("{number}/{steps}");
         let revision = self.status.with_commit(self.update());
         self.report("StepReached", format!("revision {revision} has reached step {number} of {steps}"));
     }
@@ -443,7 +482,9 @@ impl RolloutPlanner<'_> {
     }
 
     fn set_threshold(&mut self, threshold: Threshold) {
-        (self.rollout.threshold, self.rollout.epoch) = (threshold.to_string(), self.rollout.epoch.saturating_add(1));
+        self.rollout.threshold = threshold.to_string();
+        self.rollout.target_threshold = None;
+        self.rollout.epoch = self.rollout.epoch.saturating_add(1);
     }
 
     fn update(&self) -> &str {

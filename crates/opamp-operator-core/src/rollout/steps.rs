@@ -11,6 +11,10 @@ const RECONNECT_PERIOD: SignedDuration = SignedDuration::from_mins(10);
 /// How often the first step gets another agent. The update itself may be the reason why its agents leave the fleet.
 const MAX_SUBSTITUTES: i64 = 2;
 
+/// How many connected agents a step adds at a time. If 50,000 answered at once, their first refusals would wait for
+/// seconds behind the other answers, and all of them would have the update by then.
+const WAVE_SIZE: usize = 10_000;
+
 /// What follows a step.
 pub(super) enum NextStep {
     /// The step with this number and threshold.
@@ -49,6 +53,19 @@ pub(super) fn next_step(
         }
     }
     NextStep::Complete
+}
+
+/// Returns the threshold of the next wave on the way to `target`.
+pub(super) fn next_wave(target: Threshold, rollout: &RolloutStatus, affected: &[AffectedAgent]) -> Threshold {
+    let reached = Threshold::of(rollout);
+    let connected = affected.iter().filter(|member| member.agent.is_connected());
+    let positions = connected.map(|member| member.position(rollout));
+    let mut waiting: Vec<_> = positions.filter(|it| target.includes(*it) && !reached.includes(*it)).collect();
+    if waiting.len() <= WAVE_SIZE {
+        return target;
+    }
+    let (_, last, _) = waiting.select_nth_unstable(WAVE_SIZE - 1);
+    Threshold::up_to(*last)
 }
 
 /// A threshold for one of a few connected agents would include many of those that are about to return.

@@ -6,3 +6,4 @@ mod model;
 mod news;
 mod rules;
 mod simulation;
+mod waves;

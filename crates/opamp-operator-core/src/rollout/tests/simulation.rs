@@ -174,7 +174,9 @@ impl SimulatedFleet {
             let attempt = if offer == self.status().update_revision { attempt } else { 0 };
             let (agent, Some(hash)) = (&self.agents[number], offer) else { continue };
             let same = agent.revision.as_ref().filter(|had| *had.hash == hash);
-            if bits >> number & 1 == 0 || !agent.is_connected() || same.is_some_and(|had| had.rollout_epoch >= attempt)
+            if !is_selected(number, bits)
+                || !agent.is_connected()
+                || same.is_some_and(|had| had.rollout_epoch >= attempt)
             {
                 continue;
             }
@@ -193,7 +195,7 @@ impl SimulatedFleet {
 
     /// Shows the leader the status of the agents whose bits are set.
     pub fn report(&mut self, bits: u128) {
-        for number in (0..self.agents.len()).filter(|number| bits >> number & 1 == 1) {
+        for number in (0..self.agents.len()).filter(|number| is_selected(*number, bits)) {
             self.members[number] = Arc::clone(&self.agents[number]);
         }
     }
@@ -251,4 +253,9 @@ fn set(since: Timestamp, condition: &mut Option<ConditionFacts>, status: Conditi
     if condition.as_ref().unwrap().status != status {
         *condition = Some(ConditionFacts { status, reason: None, since });
     }
+}
+
+/// In a fleet of more than 128 agents, the bits repeat.
+fn is_selected(agent: usize, bits: u128) -> bool {
+    bits >> (agent % 128) & 1 == 1
 }

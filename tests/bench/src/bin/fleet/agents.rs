@@ -60,6 +60,8 @@ pub struct Truth {
 #[derive(Default)]
 pub struct Refusals {
     pub first: Option<Instant>,
+    /// How often the replicas have offered the version.
+    pub offers: usize,
     pub last_offer: Option<Instant>,
     /// When each replica has made its first other offer after the first refusal.
     pub first_rollback: BTreeMap<SocketAddr, Instant>,
@@ -256,6 +258,7 @@ impl Truth {
 
     fn record_offer(&mut self, version: &str, replica: SocketAddr) {
         if version.starts_with(REFUSED) {
+            self.refusals.offers += 1;
             self.refusals.last_offer = Some(Instant::now());
         } else if self.refusals.first.is_some() {
             self.refusals.first_rollback.entry(replica).or_insert_with(Instant::now);

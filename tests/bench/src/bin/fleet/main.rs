@@ -210,6 +210,7 @@ impl Benchmark {
         let first_refusal = refusals.first.context("no agent has refused")?;
         let end = refusals.first_rollback.into_values().chain(refusals.last_offer).max().context("no offer")?;
         print_seconds(name, end - first_refusal);
+        println!("offers of the update until then\t{}", refusals.offers);
         Ok(())
     }
 
