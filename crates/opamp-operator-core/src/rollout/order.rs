@@ -67,6 +67,12 @@ impl Threshold {
         Self::parse(&rollout.threshold).unwrap_or(Self::NONE)
     }
 
+    /// Returns the threshold that the step will reach, if it has waves left.
+    #[must_use]
+    pub fn target_of(rollout: &RolloutStatus) -> Option<Self> {
+        Self::parse(rollout.target_threshold.as_deref()?)
+    }
+
     /// Reads `status.rollout.threshold`: `All`, or `0x` and hexadecimal digits. Returns `None` for any other text.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {

@@ -20,7 +20,7 @@ use opamp_operator_api::{
 
 use super::{
     history::{self, short},
-    steps::{NextStep, next_step, next_wave, substitute},
+    steps::{NextStep, are_most_reconnecting, next_step, next_wave, substitute},
     verdict::{StepCriteria, StepEvaluation, after, is_crash_loop, poll_deadline},
 };
 use crate::{
@@ -268,9 +268,8 @@ impl RolloutPlanner<'_> {
             return Some(FleetReason::AgentsUnknown);
         }
 
-        if let Some(target) = self.rollout.target_threshold.as_deref().and_then(Threshold::parse) {
-            self.continue_waves(target, affected);
-            return Some(FleetReason::RollingOut);
+        if let Some(target) = Threshold::target_of(&self.rollout) {
+            return Some(self.continue_waves(target, tolerated, affected));
         }
 
         let is_for_all = Threshold::of(&self.rollout) == Threshold::All;
@@ -341,18 +340,27 @@ impl RolloutPlanner<'_> {
         }
     }
 
-    /// Begins the next wave of a large step, unless a failure of the earlier ones could be hidden in a queue.
-    fn continue_waves(&mut self, target: Threshold, affected: &[AffectedAgent]) {
+    /// Begins the next wave of a large step, if it is due. Returns what the rollout waits for.
+    fn continue_waves(&mut self, target: Threshold, tolerated: i64, affected: &[AffectedAgent]) -> FleetReason {
         if !self.may_add_agents() {
-            return;
+            return FleetReason::RollingOut;
+        }
+        // Lost agents are only a number, so the agents of the wave would take their places.
+        if self.rollout.agents.lost > tolerated {
+            return FleetReason::RollingOut;
+        }
+        if are_most_reconnecting(affected, self.now) {
+            return FleetReason::WaitingForAgents;
         }
         let is_news_late = after(self.inputs.news.until, MAX_NEWS_AGE_FOR_WAVE) < self.now;
-        // An operator that is always late must still complete the step.
-        if is_news_late && self.inputs.news.until < self.step_started_at() {
+        // An operator whose news is always late must still complete the step.
+        let has_news_of_last_wave = self.step_started_at() <= self.inputs.news.until;
+        if is_news_late && !has_news_of_last_wave {
             self.deadline = Some(self.step_started_at());
-            return;
+            return FleetReason::RollingOut;
         }
         self.begin_wave(target, affected);
+        FleetReason::RollingOut
     }
 
     fn begin_wave(&mut self, target: Threshold, affected: &[AffectedAgent]) {
@@ -481,6 +489,7 @@ impl RolloutPlanner<'_> {
         history::set_outcome(&mut self.status, outcome);
     }
 
+    /// Sets the threshold, and cancels the waves that are left.
     fn set_threshold(&mut self, threshold: Threshold) {
         self.rollout.threshold = threshold.to_string();
         self.rollout.target_threshold = None;

@@ -32,7 +32,10 @@ pub(super) fn next_step(
     now: Timestamp,
 ) -> NextStep {
     let reached = Threshold::of(rollout);
-    if rollout.at_once || reached == Threshold::All && rollout.step_number() >= steps.len() {
+    // A user can pass a step that has waves left.
+    let is_for_all = Threshold::target_of(rollout).unwrap_or(reached) == Threshold::All;
+    let is_last = is_for_all && rollout.step_number() >= steps.len();
+    if rollout.at_once || is_last {
         return NextStep::Complete;
     }
     let connected = affected.iter().filter(|member| member.agent.is_connected() && member.error.is_none());
@@ -69,7 +72,7 @@ pub(super) fn next_wave(target: Threshold, rollout: &RolloutStatus, affected: &[
 }
 
 /// A threshold for one of a few connected agents would include many of those that are about to return.
-fn are_most_reconnecting(affected: &[AffectedAgent], now: Timestamp) -> bool {
+pub(super) fn are_most_reconnecting(affected: &[AffectedAgent], now: Timestamp) -> bool {
     let returning = affected.iter().filter(|member| member.agent.is_reconnecting(RECONNECT_PERIOD, now)).count();
     returning > affected.iter().filter(|member| member.agent.is_connected()).count()
 }
@@ -77,7 +80,7 @@ fn are_most_reconnecting(affected: &[AffectedAgent], now: Timestamp) -> bool {
 /// Returns a threshold that adds the next healthy agent to the first step, if the agents of that step prove nothing:
 /// they were gone before they got the update, or were already unhealthy.
 pub(super) fn substitute(rollout: &RolloutStatus, affected: &[AffectedAgent], now: Timestamp) -> Option<Threshold> {
-    // The first step and each substitute have raised the epoch by one.
+    // Each wave of the first step and each substitute have raised the epoch by one.
     let may_grow = rollout.step_number() == 1 && rollout.epoch - rollout.attempt <= MAX_SUBSTITUTES;
     let is_decided = rollout.agents.succeeded == rollout.agents.given;
     if !may_grow || !is_decided || rollout.selector.is_some() || are_most_reconnecting(affected, now) {

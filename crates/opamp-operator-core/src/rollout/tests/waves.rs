@@ -5,7 +5,8 @@ use std::sync::{Arc, LazyLock};
 use jiff::SignedDuration;
 use opamp::InstanceUid;
 use opamp_operator_api::{
-    reasons::FleetReason::{Completed, Paused, RolledBack, RollingOut, RolloutHalted},
+    condition::ConditionStatus,
+    reasons::FleetReason::{Completed, Paused, RolledBack, RollingOut, RolloutHalted, WaitingForAgents},
     rollout::{FailurePolicy, RolloutVerb},
 };
 use serde_json::json;
@@ -30,6 +31,7 @@ static AFTER_FIRST_WAVE: LazyLock<SimulatedFleet> = LazyLock::new(|| {
 fn large_step_reaches_all_agents_in_waves_and_soaks_after_the_last_at_scale() {
     let mut fleet = AFTER_FIRST_WAVE.clone();
     assert_eq!(fleet.having("second").len(), 1 + 10_000);
+    // Neither a first wave that has soaked nor a new leader ends the step early.
     fleet.leading_since = fleet.wait(60).now;
     for expected in [(RollingOut, 1 + 20_000), (RollingOut, AGENTS), (RollingOut, AGENTS), (Completed, AGENTS)] {
         assert_eq!((fleet.run(5), fleet.having("second").len()), expected);
@@ -69,4 +71,32 @@ fn late_news_delays_a_wave_until_it_reaches_the_previous_one_at_scale() {
         fleet.run(5);
         assert_eq!(fleet.having("second").len(), expected);
     }
+}
+
+#[test]
+fn continue_passes_the_last_step_once_even_if_it_has_waves_left_at_scale() {
+    let mut fleet = AFTER_FIRST_WAVE.clone();
+    assert_eq!(fleet.command(RolloutVerb::Continue(2)).run(5), Completed);
+}
+
+#[test]
+fn next_wave_does_not_replace_agents_that_died_with_the_leader_at_scale() {
+    let mut fleet = AFTER_FIRST_WAVE.clone();
+    for number in fleet.having("second").into_iter().rev().take(2_500) {
+        fleet.forget(number);
+    }
+    fleet.leading_since = fleet.wait(10).now;
+    fleet.wait(100).run(5);
+    assert_eq!(fleet.having("second").len(), 1 + 10_000 - 2_500);
+    assert_eq!(fleet.wait(600).run(5), RolledBack);
+}
+
+#[test]
+fn waves_wait_while_most_agents_are_reconnecting_at_scale() {
+    let mut fleet = AFTER_FIRST_WAVE.clone();
+    fleet.set_connected(100..AGENTS, ConditionStatus::False);
+    assert_eq!(fleet.run(5), WaitingForAgents);
+    fleet.set_connected(100..AGENTS, ConditionStatus::True);
+    fleet.run(5);
+    assert_eq!(fleet.having("second").len(), 1 + 20_000);
 }
