@@ -176,18 +176,6 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         });
     }
 
-    /// Returns a future that ends when an object becomes urgent after this call.
-    pub fn becomes_urgent<'a>(&self, object: &'a ObjectKey) -> impl Future<Output = ()> + use<'a, K, R> {
-        let mut urgent = self.urgent.subscribe();
-        async move {
-            while urgent.changed().await.is_ok() {
-                if urgent.borrow().contains(object) {
-                    return;
-                }
-            }
-        }
-    }
-
     fn retry(&self, object: &ObjectKey, error: &ReconcileError) -> Action {
         match error {
             ReconcileError::Postponed(delay) => return Action::requeue(*delay),

@@ -40,7 +40,7 @@ use opamp_operator_core::{
     status_update::StatusUpdate,
 };
 use opamp_server::work::{off_runtime, without_stalling};
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::sleep};
 use tokio_stream::wrappers::WatchStream;
 
 use super::{
@@ -51,7 +51,7 @@ use crate::{
     controllers::{
         apply::{delete, update_status},
         context::{Context, LeaderContext},
-        inputs::InputSnapshot,
+        inputs::{InputSnapshot, watches::object_ref},
         runtime::{RESYNC_INTERVAL, ReconcileError, ReconcileResult, share_key},
     },
     kubernetes::RequestError,
@@ -91,10 +91,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let key = &inputs.object;
 
     // Changed inputs take seconds to settle and to compile, and a rollback does not need them.
-    let becomes_urgent = context.fleets.becomes_urgent(key);
-    let is_urgent = context.members.load().may_roll_back(&fleet);
-    if is_urgent
-        && context.fleets.known_result(&inputs).is_none()
+    if context.fleets.known_result(&inputs).is_none()
         && let Some(update) = due_rollback(&fleet, &offer, &context).await?
     {
         let written = update_status(&*fleet, update, &context.replica).await;
@@ -103,7 +100,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let revision = tokio::select! {
         biased;
         revision = compile_revision(&fleet, named, &inputs, &context) => revision?,
-        () = becomes_urgent, if !is_urgent => return Err(ReconcileError::Postponed(Duration::ZERO)),
+        () = wait_until_rollback_is_due(key, &offer, &context) => return Err(ReconcileError::Postponed(Duration::ZERO)),
     };
 
     let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
@@ -145,6 +142,19 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     finish(&fleet, apply(&fleet, plan, &context).await, &context)
 }
 
+/// Follows a fleet whose reconcile waits for something else. The controller starts no second one meanwhile.
+async fn wait_until_rollback_is_due(key: &ObjectKey, offer: &ObservedOffer, context: &LeaderContext) {
+    loop {
+        let pause = members::pause_for(context.members.load().of(key).len());
+        sleep(pause).await;
+        if let Some(fleet) = context.fleets.store.get(&object_ref(key))
+            && let Ok(Some(_)) = due_rollback(&fleet, offer, context).await
+        {
+            return;
+        }
+    }
+}
+
 /// Returns the change of the status that rolls a fleet back, whatever its inputs are.
 async fn due_rollback(
     fleet: &AgentFleet,
@@ -153,6 +163,9 @@ async fn due_rollback(
 ) -> Result<Option<StatusUpdate>, ReconcileError> {
     let key = ObjectKey::of(fleet);
     let all = context.members.load_full();
+    if !all.may_roll_back(fleet) {
+        return Ok(None);
+    }
     let members = all.of(&key);
     let affected = affected_agents(fleet, offer, members, context).await?;
     let unchanged = unchanged_offers(&key, context);
@@ -163,6 +176,7 @@ async fn due_rollback(
         affected: affected.as_deref(),
         unchanged: unchanged.as_deref(),
         news: &all.news,
+        // Only the compiled inputs show that. Without the current revision, `affected` is unknown, and no agent fails.
         is_current_lost: false,
         leading_since: context.leading_since,
     };

@@ -154,3 +154,17 @@ async fn rollback_does_not_wait_until_changed_inputs_are_compiled() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn abort_does_not_wait_for_a_compilation_in_a_step_that_is_older_than_its_deadline() {
+    let world = rolling_out().await;
+    let steps = json!([{"agents": 1, "soak": "1h"}, {"agents": "100%"}]);
+    edit(&world, FLEET, "rollout", json!({"progressDeadline": "10s", "steps": steps})).await;
+    let share = share_key(&ObjectKey::new("telemetry", "other"));
+    let _other_compilation = world.context.fleet_cache.heavy_work.turn(share).await;
+    edit(&world, BASE, "files", json!([{"name": "a", "body": "fourth"}])).await;
+
+    abort(&world);
+    world.run_for(Duration::from_millis(600)).await;
+    assert_eq!(world.conditions(FLEET)[0], "Ready=False RolloutAborted");
+}
