@@ -20,7 +20,7 @@ use http_body_util::BodyExt as _;
 use kube::{Api, Client};
 use maud::html;
 use opamp_operator_api::agent::Agent;
-use opamp_operator_core::agent_facts::{AgentFacts, TableEntry, TableLine, WITHOUT_OBJECT_PATH};
+use opamp_operator_core::agent_facts::{AgentFacts, Coverage, TableEntry, TableLine, WITHOUT_OBJECT_PATH};
 use opamp_server::work::off_runtime;
 use serde_json::json;
 use tokio::{sync::watch, time::timeout};
@@ -217,11 +217,8 @@ async fn agent(State(server): State<Arc<UiServer>>, selection: ViewerSelection) 
 /// Sends the agents without an object to the plugin. It does not wait for silent replicas: users need it most right
 /// after a failure.
 async fn without_object(State(server): State<Arc<UiServer>>) -> Response {
-    if !server.table.is_leading() {
-        return (StatusCode::SERVICE_UNAVAILABLE, "the operator has no leader; try again\n").into_response();
-    }
     server.table.wait_for_listings().await;
-    let end = TableLine::End { silent_replicas: server.table.review().silent_replicas };
+    let news = server.table.review();
     let lacks_object = |agent: &Arc<AgentFacts>| {
         server.objects.get(&agent.uid).iter().all(|object| object.namespace != agent.namespace)
     };
@@ -229,6 +226,12 @@ async fn without_object(State(server): State<Arc<UiServer>>) -> Response {
         let agents = server.table.content().agents.into_iter();
         agents.filter(|agent| !agent.lacks_attributes).filter(lacks_object).collect()
     });
+    // Until the Leases are listed, the leader cannot say whose agents are missing.
+    let has_unnamed_gap = news.coverage == Coverage::Partial && news.silent_replicas.is_empty();
+    if !server.table.is_leading() || has_unnamed_gap {
+        return (StatusCode::SERVICE_UNAVAILABLE, "the operator has no leader yet; try again\n").into_response();
+    }
+    let end = TableLine::End { silent_replicas: news.silent_replicas };
     // All lines together can have 100 MB.
     let entries = stream::iter(agents).map(|agent| {
         TableLine::Agent(Box::new(TableEntry { facts: AgentFacts::clone(&agent), is_unknown: agent.is_unknown }))

@@ -3,9 +3,10 @@ use std::{sync::Arc, time::Duration};
 use fake_api_server::ApiServer;
 use http::{Method, Request};
 use http_body_util::BodyExt as _;
-use kube::CustomResourceExt as _;
+use kube::{CustomResourceExt as _, runtime::watcher::Event};
 use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet};
 use opamp_operator_core::{
+    agent_facts::WITHOUT_OBJECT_PATH,
     fixtures::facts,
     fleets::{
         FleetEntry, FleetSnapshot, Policy,
@@ -13,7 +14,10 @@ use opamp_operator_core::{
     },
 };
 use serde_json::{Value, json};
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 use super::{
     feed::OverviewFeed,
@@ -24,10 +28,10 @@ use super::{
     timeline,
 };
 use crate::{
-    agent_table::AgentTable,
+    agent_table::{AgentTable, reporter::Leader},
     agents::cache::AgentCache,
     fleet_cache::FleetCache,
-    kubernetes::{ApiRequests, RateLimits, WatchAges},
+    kubernetes::{ApiRequests, RateLimits, WatchAges, leases::SharedLiveness},
     replicas::{certificate::ReplicaCertificate, client::ReplicaClient},
 };
 
@@ -252,22 +256,50 @@ async fn viewers_share_one_overview_that_merges_the_changes_of_250_ms() {
     }
 }
 
-#[tokio::test]
-async fn only_opening_an_agent_reads_its_object_which_may_be_missing() {
-    let api_server = ApiServer::with_kinds([Agent::crd()]);
-    api_server.put("agents", applied(1));
-    let leader = tokio::sync::watch::Sender::default();
-    let server = Arc::new(UiServer {
+fn server(table: Arc<AgentTable>, api_server: &ApiServer, leader: &watch::Sender<Option<Leader>>) -> Arc<UiServer> {
+    Arc::new(UiServer {
         feed: OverviewFeed::default(),
         fleet_cache: FleetCache::fixed(Vec::new(), Policy::default()),
         objects: AgentCache::with_agents([applied(1)]),
-        table: table(&AgentCache::with_agents([applied(1)])),
+        table,
         leader: leader.subscribe(),
         replicas: ReplicaClient::new(&ReplicaCertificate::default()).unwrap(),
         client: api_server.client(),
         requests: ApiRequests::new(RateLimits::default()),
         ages: WatchAges::default(),
-    });
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn plugin_gets_the_table_only_from_a_leader_that_can_name_the_silent_replicas() {
+    let replicas = SharedLiveness::default();
+    let fleets = FleetCache::fixed(Vec::new(), Policy::default());
+    let budget = opamp::memory::MemoryBudget::unlimited();
+    let table = AgentTable::new(AgentCache::with_agents([]), fleets, Arc::clone(&replicas), budget);
+    let router = server(Arc::clone(&table), &ApiServer::default(), &watch::Sender::default()).router();
+    let ask = async || {
+        let request = Request::get(WITHOUT_OBJECT_PATH).header("host", "localhost").body(axum::body::Body::empty());
+        tower::ServiceExt::oneshot(router.clone(), request.unwrap()).await.unwrap()
+    };
+    let term = table.begin_term();
+    assert_eq!(ask().await.status(), 503, "the Leases are not listed");
+
+    let lease = json!({"metadata": {"name": "dead", "resourceVersion": "1"}, "spec": {"holderIdentity": "dead_1"}});
+    for event in [Event::Init, Event::InitApply(serde_json::from_value(lease).unwrap()), Event::InitDone] {
+        replicas.lock().apply(event, Instant::now().into_std());
+    }
+    assert_eq!(ask().await.collect().await.unwrap().to_bytes(), "{\"End\":{\"silent_replicas\":[\"dead\"]}}\n");
+
+    let (answer, ()) = tokio::join!(biased; ask(), async { drop(term) });
+    assert_eq!(answer.status(), 503, "the term ends while the leader waits for the replica");
+}
+
+#[tokio::test]
+async fn only_opening_an_agent_reads_its_object_which_may_be_missing() {
+    let api_server = ApiServer::with_kinds([Agent::crd()]);
+    api_server.put("agents", applied(1));
+    let leader = watch::Sender::default();
+    let server = server(table(&AgentCache::with_agents([applied(1)])), &api_server, &leader);
     let shared = Arc::clone(&server);
     tokio::spawn(
         async move { shared.feed.run(shared.objects.clone(), table(&shared.objects), &shared.fleet_cache).await },

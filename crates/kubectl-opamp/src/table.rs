@@ -71,7 +71,7 @@ async fn ask(replica: &Client) -> Result<TableExcerpt> {
             Err(kube::Error::Api(status)) if status.code == 503 => {}
             Err(error) => return Err(error).context("cannot ask the leader"),
         }
-        ensure!(Instant::now() < deadline, "the operator's replica finds no leader; see the operator's log");
+        ensure!(Instant::now() < deadline, "the operator's replica reaches no leader; see the operator's log");
         sleep(RETRY_INTERVAL).await;
     }
 }
@@ -125,6 +125,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn operator_without_a_leader_is_an_error_that_says_so() {
-        assert!(ask(&replica(22)).await.unwrap_err().to_string().contains("finds no leader"));
+        assert!(ask(&replica(22)).await.unwrap_err().to_string().contains("reaches no leader"));
     }
 }

@@ -23,7 +23,7 @@ use super::{
     warnings::warnings,
 };
 use crate::{
-    agent_facts::{AgentFacts, News},
+    agent_facts::{AgentFacts, Coverage, News},
     fleets::{Policy, counters::UnchangedOffers},
     revisions::{
         compile::{CompilationResult, FleetFault},
@@ -127,7 +127,7 @@ pub fn plan(
     }
 
     if let Some(agents) = &mut status.agents {
-        agents.without_object = i64::try_from(observed.without_object).ok().filter(|count| *count > 0);
+        agents.without_object = Some(members_without_object(&previous, observed)).filter(|count| *count > 0);
     }
     status.observed_generation = fleet.metadata.generation.unwrap_or_default();
     let invalid = wanted.err().unwrap_or_default();
@@ -170,6 +170,17 @@ pub fn plan_rollback(fleet: &AgentFleet, inputs: RolloutInputs<'_>, now: Timesta
     // The status does not describe a newer spec yet.
     status.conditions = merge(&previous.conditions, findings, Some(previous.observed_generation), now);
     StatusUpdate::between(previous, &status, events)
+}
+
+/// Keeps the number of the previous leader while a replica has not listed its agents. Rollouts and the plugin learn from it
+/// that members may be missing.
+fn members_without_object(previous: &AgentFleetStatus, observed: &ObservedFleetState<'_>) -> i64 {
+    let known = i64::try_from(observed.without_object).unwrap_or(i64::MAX);
+    let recorded = previous.agents.as_ref().and_then(|agents| agents.without_object).unwrap_or_default();
+    match observed.news.coverage {
+        Coverage::Complete => known,
+        Coverage::Partial => known.max(recorded),
+    }
 }
 
 /// Returns whether no replica can load the current revision any more.

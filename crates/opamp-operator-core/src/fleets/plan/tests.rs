@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    agent_facts::News,
+    agent_facts::{Coverage, News},
     fixtures::{facts, member, with},
     revisions::{
         compile::{NamedInputs, compile},
@@ -43,6 +43,7 @@ struct World {
     credentials: CredentialsPlan,
     members: Vec<Arc<AgentFacts>>,
     without_object: usize,
+    coverage: Coverage,
     enrollment: Vec<(FleetReason, String)>,
     policy: Policy,
 }
@@ -70,6 +71,7 @@ impl World {
             credentials: CredentialsPlan::default(),
             members: Vec::new(),
             without_object: 0,
+            coverage: Coverage::Complete,
             enrollment: Vec::new(),
             policy,
         }
@@ -92,7 +94,7 @@ impl World {
             affected: Some(&affected),
             leading_since: NOON,
             unchanged: None,
-            news: &News::complete(now),
+            news: &News { coverage: self.coverage, ..News::complete(now) },
             without_object: self.without_object,
             enrollment: &self.enrollment,
             policy: &self.policy,
@@ -474,5 +476,18 @@ proptest! {
             }
             prop_assert_eq!(world.stored.len(), status.revisions.len());
         }
+    }
+}
+
+#[test]
+fn members_without_an_object_stay_counted_until_the_leader_has_heard_from_all_replicas() {
+    let mut world = World::new();
+    for (known, coverage, expected) in
+        [(7, Coverage::Complete, Some(7)), (0, Coverage::Partial, Some(7)), (0, Coverage::Complete, None)]
+    {
+        world.without_object = known;
+        world.coverage = coverage;
+        world.apply(world.plan(&offering("first"), NOON));
+        assert_eq!(world.fleet.status.clone().unwrap().agents.unwrap().without_object, expected, "{coverage:?}");
     }
 }
