@@ -1,8 +1,8 @@
 //! Reads the agents that have no object from the leader's table.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
 use futures::{AsyncBufRead, AsyncBufReadExt as _, TryStreamExt as _};
 use kube::{
     Client, Config, ResourceExt as _,
@@ -14,11 +14,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     cluster::Cluster,
-    forwarding::{forward, free_port},
+    forwarding::{PagePort, free_port, page_ports},
 };
 
 /// Enough for 100,000 agents on a slow connection.
 const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long a replica may stay silent. It waits for the leader for 15 s itself.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the plugin asks again while the operator has no leader. An election takes up to 15 s.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -54,25 +57,44 @@ pub(crate) async fn members_without_object(fleets: &[&AgentFleet], cluster: &Clu
 }
 
 async fn read(cluster: &Cluster<'_>) -> Result<TableExcerpt> {
+    let replicas = page_ports(&cluster.of_operator()).await?;
+    ask_in_turn(replicas.into(), async |replica| ask(replica, cluster).await).await
+}
+
+/// Asks until one replica reaches the leader. A pod that has just failed still looks ready, so one error is not the end.
+async fn ask_in_turn<R>(
+    mut replicas: VecDeque<R>,
+    ask: impl AsyncFn(&R) -> Result<Option<TableExcerpt>>,
+) -> Result<TableExcerpt> {
+    let deadline = Instant::now() + ELECTION_TIMEOUT;
+    while let Some(replica) = replicas.pop_front() {
+        match ask(&replica).await {
+            Ok(Some(excerpt)) => return Ok(excerpt),
+            Ok(None) if Instant::now() < deadline => {
+                replicas.push_back(replica);
+                sleep(RETRY_INTERVAL).await;
+            }
+            Err(error) if replicas.is_empty() => return Err(error),
+            Ok(None) | Err(_) => {}
+        }
+    }
+    bail!("no replica of the operator reaches a leader; see the operator's log")
+}
+
+/// Returns `None` if the replica reaches no leader.
+async fn ask(replica: &PagePort, cluster: &Cluster<'_>) -> Result<Option<TableExcerpt>> {
     let port = free_port(None)?;
-    let _kubectl = forward(&cluster.of_operator(), port, &cluster.flags()).await?;
+    let _kubectl = replica.forward(port, &cluster.flags()).await?;
     let mut config = Config::new(format!("http://127.0.0.1:{port}").parse()?);
     // The pauses between kube's retries grow to minutes.
     config.default_retry = false;
-    ask(&Client::try_from(config)?).await
-}
-
-async fn ask(replica: &Client) -> Result<TableExcerpt> {
-    let deadline = Instant::now() + ELECTION_TIMEOUT;
-    loop {
-        let request = Request::new("").get(WITHOUT_OBJECT_PATH.trim_start_matches('/'), &GetParams::default())?;
-        match replica.request_stream(request).await {
-            Ok(answer) => return parse(answer).await,
-            Err(kube::Error::Api(status)) if status.code == 503 => {}
-            Err(error) => return Err(error).context("cannot ask the leader"),
-        }
-        ensure!(Instant::now() < deadline, "the operator's replica reaches no leader; see the operator's log");
-        sleep(RETRY_INTERVAL).await;
+    config.read_timeout = Some(READ_TIMEOUT);
+    let request = Request::new("").get(WITHOUT_OBJECT_PATH.trim_start_matches('/'), &GetParams::default())?;
+    match Client::try_from(config)?.request_stream(request).await {
+        Ok(answer) => Ok(Some(parse(answer).await?)),
+        Err(kube::Error::Api(status)) if status.code == 503 => Ok(None),
+        // The plugin would describe an error of kube as one of the API server.
+        Err(error) => bail!("cannot ask pod {}: {}", replica.pod, anyhow!(error).root_cause()),
     }
 }
 
@@ -95,18 +117,19 @@ fn is_member(agent: &Agent, fleet: &AgentFleet) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use fake_api_server::{ApiServer, Reaction};
-    use serde_json::json;
-
     use super::*;
 
-    /// Returns a replica that finds a leader after this many seconds.
-    fn replica(election_seconds: u64) -> Client {
-        let server = ApiServer::default();
-        let elected_at = Instant::now() + Duration::from_secs(election_seconds);
-        server.whenever(move |_| Instant::now() < elected_at, Reaction::fail(503));
-        server.whenever(|_| true, Reaction::Answer(json!({"End": {"silent_replicas": ["old-leader"]}})));
-        server.client()
+    /// Asks a replica that has failed, one that is cut off, and one that reaches a leader after this many seconds.
+    async fn ask_during_election(seconds: u64) -> Result<TableExcerpt> {
+        let elected_at = Instant::now() + Duration::from_secs(seconds);
+        let answer = async |replica: &&str| match *replica {
+            "failed" => bail!("connection reset"),
+            "connected" if elected_at <= Instant::now() => {
+                Ok(Some(parse(&br#"{"End": {"silent_replicas": ["failed"]}}"#[..]).await?))
+            }
+            _ => Ok(None),
+        };
+        ask_in_turn(["failed", "cut off", "connected"].into(), answer).await
     }
 
     #[tokio::test]
@@ -116,15 +139,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn answer_follows_an_election_within_a_second_and_names_silent_replicas() {
+    async fn answer_follows_an_election_through_any_replica_and_names_the_silent_ones() {
         let start = Instant::now();
-        let excerpt = ask(&replica(15)).await.unwrap();
-        assert_eq!(start.elapsed().as_secs(), 15);
-        assert_eq!(excerpt.gap().unwrap(), "the leader has no news from replica old-leader");
+        let excerpt = ask_during_election(15).await.unwrap();
+        assert!(start.elapsed().as_secs() <= 15 + 2);
+        assert_eq!(excerpt.gap().unwrap(), "the leader has no news from replica failed");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn operator_without_a_leader_is_an_error_that_says_so() {
-        assert!(ask(&replica(22)).await.unwrap_err().to_string().contains("reaches no leader"));
+    async fn error_says_whether_the_leader_is_missing_or_why_no_replica_answers() {
+        assert!(ask_during_election(22).await.unwrap_err().to_string().contains("reaches a leader"));
+        let forbidden = ask_in_turn([1, 2].into(), async |_| bail!("forbidden")).await;
+        assert_eq!(forbidden.unwrap_err().to_string(), "forbidden");
     }
 }
