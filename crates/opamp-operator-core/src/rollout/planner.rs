@@ -509,6 +509,7 @@ impl RolloutPlanner<'_> {
         let is_paused = self.fleet.spec.rollout.paused && (waiting.is_some() || self.has_new_content());
         let is_frozen = self.is_frozen() && self.has_new_content();
         let missing = self.missing_members();
+        let may_miss_members = self.may_miss_members();
         let Self { fleet, inputs, now, mut status, rollout, events, deadline } = self;
         let (phase, failed) = (rollout.phase, rollout.agents.failed);
         status.rollout = (rollout.epoch > 0).then_some(rollout);
@@ -526,7 +527,9 @@ impl RolloutPlanner<'_> {
             }
             RolloutPhase::RolledBack => FleetReason::RolledBack,
             RolloutPhase::Completed if counters.counts.failed > tolerated => FleetReason::AgentsFailed,
-            RolloutPhase::Completed if counters.counts.unknown.is_some() => FleetReason::AgentsUnknown,
+            RolloutPhase::Completed if counters.counts.unknown.is_some() || may_miss_members => {
+                FleetReason::AgentsUnknown
+            }
             // A freeze can last for weeks, so it must not hide a failure.
             RolloutPhase::Completed if is_frozen => FleetReason::Frozen,
             RolloutPhase::Completed => FleetReason::Completed,

@@ -335,3 +335,13 @@ fn say_goodbye_as_newcomer(fleet: &mut SimulatedFleet) {
     agent.joined = joined;
     agent.connected = Some(goodbye);
 }
+
+#[test]
+fn newcomers_do_not_make_a_fleet_ready_while_a_replica_may_hold_members_without_an_object() {
+    let mut fleet = SimulatedFleet::twenty();
+    fleet.fleet.status.as_mut().unwrap().agents.as_mut().unwrap().without_object = Some(20);
+    fleet.coverage = Coverage::Partial;
+    fleet.join();
+    fleet.forget(0);
+    assert_eq!(fleet.run(5), AgentsUnknown);
+}
