@@ -2,7 +2,7 @@
 //! an argument.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     mem,
     sync::Arc,
     time::{Duration, Instant},
@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use opamp::{
     InstanceUid,
     memory::{MemoryBudget, Reservation},
+    reports::Attributes,
     shares::ShareKey,
     time::Now,
 };
@@ -38,6 +39,9 @@ const RETENTION: Duration = Duration::from_secs(600);
 /// How many agents a receipt asks to send again. Each of them may take the room for all others.
 const WANTED_PER_RECEIPT: usize = 16;
 
+/// How many earlier sessions a receipt adds to those of its batch. They have about 1 kB each.
+const LATE_MOVES_PER_RECEIPT: usize = 4_000;
+
 /// The parts of all replicas.
 pub(super) struct ReplicaParts {
     parts: BTreeMap<HolderIdentity, Part>,
@@ -55,6 +59,8 @@ struct Part {
     /// The agents whose attributes did not fit into the memory, and their size in bytes. Connected ones are unknown,
     /// because nobody can tell what the fleet offers to them.
     without_attributes: BTreeMap<InstanceUid, usize>,
+    /// The agents whose previous replica has reported them only after this one. That happens when the leader changes.
+    late_moves: BTreeSet<InstanceUid>,
     sequence: u64,
     heard_at: Instant,
     /// The facts contain everything that has happened until then.
@@ -139,6 +145,8 @@ impl ReplicaParts {
             part.retain(&mut self.payments, |facts| !unlisted.contains(&facts.uid));
             has_changed = true;
         }
+        has_changed |= !part.late_moves.is_empty();
+        receipt.moved.extend(self.continue_late_moves(&mut part, fleets));
         receipt.wanted = part.wanted_attributes(&self.payments.budget);
         self.parts.insert(replica, part);
         self.generation += u64::from(has_changed);
@@ -156,6 +164,9 @@ impl ReplicaParts {
         let previous = part.agents.remove(&uid);
         if let Some(previous) = &previous {
             self.payments.refund(previous);
+        }
+        if previous.is_none() && fleets.attempt_with(&facts).is_some() {
+            self.note_late_move(&facts);
         }
         let earlier = self.session_before_move(&facts, previous.as_ref());
         // An agent without an object looks new to each replica.
@@ -192,6 +203,33 @@ impl ReplicaParts {
             unlisted.remove(&uid);
         }
         earlier
+    }
+
+    /// Marks the later sessions of an agent at other replicas that have begun without the results of this one.
+    fn note_late_move(&mut self, earlier: &AgentFacts) {
+        let Some(before) = earlier.session else { return };
+        for part in self.parts.values_mut() {
+            let session = part.agents.get(&earlier.uid).and_then(|facts| facts.session);
+            if session.is_some_and(|session| before.since < session.since && session.continued_from.is_none()) {
+                part.late_moves.insert(earlier.uid);
+            }
+        }
+    }
+
+    /// Adds the results of earlier sessions to the marked agents of a part. Returns these results for its replica.
+    fn continue_late_moves(&self, part: &mut Part, fleets: &FleetSnapshot) -> Vec<Arc<AgentFacts>> {
+        let mut moved = Vec::new();
+        while moved.len() < LATE_MOVES_PER_RECEIPT
+            && let Some(uid) = part.late_moves.pop_first()
+        {
+            let Some(facts) = part.agents.get_mut(&uid) else { continue };
+            let Some(earlier) = self.session_before_move(facts, None) else { continue };
+            if fleets.attempt_with(&earlier).is_some() {
+                Arc::make_mut(facts).continue_from(&earlier);
+                moved.push(Arc::new(AgentFacts { attributes: Attributes::default(), ..AgentFacts::clone(&earlier) }));
+            }
+        }
+        moved
     }
 
     /// Returns the latest version at another replica, if these facts begin the session that follows it.
@@ -286,6 +324,7 @@ impl Part {
             agents: BTreeMap::new(),
             unlisted: None,
             without_attributes: BTreeMap::new(),
+            late_moves: BTreeSet::new(),
             sequence: 0,
             heard_at: now.instant,
             news_until: now.wall,

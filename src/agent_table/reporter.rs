@@ -88,6 +88,8 @@ pub struct Reporter {
     pub client: ReplicaClient,
     /// Tells others which replica leads. `None` during the search.
     pub leader: watch::Sender<Option<Leader>>,
+    /// Tells others until when a leader has confirmed all facts of this replica.
+    pub reported_until: watch::Sender<Option<Instant>>,
 }
 
 /// The state of a running reporter.
@@ -221,9 +223,13 @@ impl Reporting<'_> {
                 listing = Listing::Complete;
             }
             batch.listing = listing;
+            let complete_until = now().instant.checked_sub(batch.backlog);
             match self.reporter.send(leader, batch, BATCH_TIMEOUT).await {
                 Ok(receipt) => {
                     self.record_confirmation(&receipt);
+                    if listing == Listing::Complete {
+                        self.reporter.reported_until.send_replace(complete_until);
+                    }
                     receipt.moved.iter().for_each(|earlier| local.continue_from(earlier));
                     for uid in receipt.wanted.iter().filter_map(|uid| InstanceUid::from_wire(uid)) {
                         self.sent.forget(uid);

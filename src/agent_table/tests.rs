@@ -288,6 +288,34 @@ fn agent_that_moves_is_counted_once_and_keeps_its_soak() {
 }
 
 #[test]
+fn agent_keeps_its_soak_if_a_new_leader_hears_from_its_new_replica_first() {
+    let mut leader = Leader::listed();
+    let first = leader.updated_agent(1);
+    leader.wait(2);
+    leader.report("b", [leader.updated_agent(1)]);
+    leader.report("a", [leader.ended(first, AgentReason::ConnectionClosed)]);
+
+    let told = [(); 2].map(|()| leader.report("b", []).moved.len());
+    assert_eq!(told, [1, 0], "the new replica must remember the soak");
+    assert_eq!(leader.states(), ["connected"]);
+    assert_eq!(leader.agents()[0].revision.as_ref().unwrap().undisturbed_since, START);
+}
+
+#[test]
+fn unhealthy_agent_that_moves_keeps_its_soak_only_if_its_health_does_not_count() {
+    for was_unhealthy in [true, false] {
+        let mut leader = Leader::listed();
+        let healthy = Some(ConditionFacts::next(None, AgentReason::ReportedUnhealthy, START));
+        let mut first = AgentFacts { healthy, ..leader.updated_agent(1) };
+        first.revision.as_mut().unwrap().was_unhealthy = was_unhealthy;
+        leader.report("a", [first]);
+        leader.wait(2);
+        leader.report("b", [AgentFacts { healthy, ..leader.updated_agent(1) }]);
+        assert_eq!(leader.agents()[0].revision.as_ref().unwrap().undisturbed_since == START, was_unhealthy);
+    }
+}
+
+#[test]
 fn agent_that_polls_elsewhere_is_not_lost_until_it_says_goodbye() {
     for (reason, expected) in
         [(AgentReason::HeartbeatMissing, "connected"), (AgentReason::AgentDisconnected, "disconnected")]

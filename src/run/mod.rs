@@ -23,6 +23,7 @@ use prometheus_client::registry::Registry;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,
+    time::timeout_at,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -53,7 +54,7 @@ use crate::{
     kubernetes::{
         Scope,
         events::Publisher,
-        leases::{self, Election, ReplicaLease, SharedLiveness, heartbeat::watch_replicas},
+        leases::{self, Election, HolderIdentity, ReplicaLease, SharedLiveness, heartbeat::watch_replicas},
     },
     replicas::{certificate::ReplicaCertificate, client::ReplicaClient},
 };
@@ -63,6 +64,9 @@ use crate::{
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(18);
 /// Timeout for writing pending status after the connections are closed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for reporting to the leader after the connections are closed. A new leader needs about 3 s. The wait uses
+/// what the drain has left of its time, and [`FLUSH_TIMEOUT`].
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The prefix of all metrics.
 const PREFIX: &str = "opamp_operator";
 
@@ -205,8 +209,9 @@ impl Operator {
 
     async fn end(self, server: Option<Server>) {
         tracing::info!("stopping");
+        let deadline = Instant::now() + DRAIN_TIMEOUT + FLUSH_TIMEOUT;
         self.readiness.mark_missing("the operator is stopping");
-        let Self { serving, background, leader_tasks, .. } = self;
+        let Self { settings, serving, background, leader_tasks, .. } = self;
         let hand_over = async {
             for task in leader_tasks {
                 task.stop().await;
@@ -222,7 +227,8 @@ impl Operator {
         tokio::join!(hand_over, close);
         // The status is written before this replica deletes its own Lease. Without the Lease, the leader treats the
         // agents of this replica as gone.
-        let left = serving.writer.flush(Instant::now() + FLUSH_TIMEOUT).await;
+        let write_status = serving.writer.flush(Instant::now() + FLUSH_TIMEOUT);
+        let (left, ()) = tokio::join!(write_status, serving.hand_over_facts(&settings.holder, deadline));
         if left > 0 {
             tracing::warn!(agents = left, "could not write the status of some agents in time");
         }
@@ -247,6 +253,7 @@ struct ServingParts {
     changed_agents: Arc<ChangedAgents>,
     table: Arc<AgentTable>,
     leader: watch::Sender<Option<Leader>>,
+    reported_until: watch::Sender<Option<Instant>>,
 }
 
 impl ServingParts {
@@ -298,6 +305,7 @@ impl ServingParts {
             table: AgentTable::new(agents.clone(), Arc::clone(&fleet_cache), Arc::clone(&replicas), budget),
             replica_client: ReplicaClient::new(&replica_certificate)?,
             leader: watch::Sender::default(),
+            reported_until: watch::Sender::default(),
             agents,
             fleet_cache,
             writer,
@@ -340,6 +348,7 @@ impl ServingParts {
             table: Arc::clone(&self.table),
             client: self.replica_client.clone(),
             leader: self.leader.clone(),
+            reported_until: self.reported_until.clone(),
         };
         vec![
             OperatorTask::start_future("certificate of the replicas", failure, load_replica_certificate),
@@ -355,6 +364,24 @@ impl ServingParts {
             OperatorTask::start_future("effective configurations", failure, store_configs),
             OperatorTask::start("bridge", failure, |stop| Arc::clone(bridge).run(stop)),
         ]
+    }
+
+    /// Waits until a leader has the last facts of this replica. If this replica was the leader, nobody else knows how far
+    /// its agents without an object have got in a rollout.
+    async fn hand_over_facts(&self, holder: &HolderIdentity, deadline: Instant) {
+        let now = Instant::now();
+        let has_successor = self.replicas.lock().replicas(now).iter().any(|it| it.is_alive && it.holder != *holder);
+        let is_rolling_out = self.fleet_cache.load().iter().any(|fleet| fleet.is_rolling_out());
+        if !has_successor || !is_rolling_out {
+            return;
+        }
+        let mut reported_until = self.reported_until.subscribe();
+        let reported = reported_until.wait_for(|until| until.is_some_and(|until| now <= until));
+        if timeout_at(deadline.min(now + REPORT_TIMEOUT).into(), reported).await.is_err() {
+            tracing::warn!(
+                "no leader has taken the last facts in time; agents without an object may repeat their soak"
+            );
+        }
     }
 
     /// Returns what the controllers need. Registers their metrics.

@@ -159,3 +159,22 @@ async fn agents_without_an_object_take_part_in_a_rollout_and_get_one_when_they_h
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_that_stops_during_a_rollout_tells_the_next_one_of_its_agents() {
+    let scenario = Scenario::begin("handover").await;
+    let mut leader = scenario.replica("replica-0", &["--max-agents=1"]).await;
+    offer(&scenario, "v1");
+    // Only the canary gets an object from the reserve when it disconnects.
+    let steps = json!({"steps": [{"agents": 1, "soak": "1h"}, {"agents": "100%"}]});
+    scenario.apply(&[fleet("edge").offering(&["base"]).rolling_out(steps).build()]);
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    let _follower = scenario.replica("replica-1", &["--max-agents=1"]).await;
+    let swarm = agents(10, "edge").start(&leader.websocket());
+    scenario.fleet_counts("edge", &[("upToDate", 10), ("withoutObject", 9)], SOON).await;
+    offer(&scenario, "v2");
+    swarm.at_least(1, Reached::running("v2"), SOON).await;
+
+    assert!(leader.terminate().await.success());
+    scenario.fleet_counts("edge", &[("matched", 10), ("connected", 0)], TAKEOVER).await;
+}

@@ -8,7 +8,7 @@ impl AgentFacts {
     /// problem, its soak continues. If it has restarted in between, that restart counts.
     pub fn continue_from(&mut self, earlier: &Self) {
         self.joined = self.joined.into_iter().chain(earlier.joined).min();
-        let continues_soak = self.is_same_process(earlier) && self.is_working() && earlier.is_working();
+        let continues_soak = self.is_same_process(earlier) && self.has_kept_working(earlier);
         let has_restarted = earlier.started_at.is_some() && self.has_started_after(earlier);
         let (Some(revision), Some(before)) = (&mut self.revision, &earlier.revision) else { return };
         if revision.hash != before.hash || revision.fleet_uid != before.fleet_uid {
@@ -54,8 +54,15 @@ impl AgentFacts {
         self.started_at.map(jiff::Timestamp::as_second)
     }
 
-    fn is_working(&self) -> bool {
-        self.progress == OfferProgress::Applied && !self.is_unhealthy()
+    fn has_kept_working(&self, earlier: &Self) -> bool {
+        if self.progress != OfferProgress::Applied || earlier.progress != OfferProgress::Applied {
+            return false;
+        }
+        // The verdict ignores the health of such an agent, too.
+        if earlier.revision.as_ref().is_some_and(|revision| revision.was_unhealthy) {
+            return true;
+        }
+        !self.is_unhealthy() && !earlier.is_unhealthy()
     }
 }
 
