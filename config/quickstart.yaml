@@ -76,6 +76,7 @@ data:
       executable: /otelcol-contrib
       validate_config: true          # the supervisor refuses an invalid configuration, and the collector keeps running
       passthrough_logs: true         # kubectl logs also shows the collector's log
+      config_apply_timeout: 20s      # with the default of 5s, a collector that starts slowly fails a good change
       bootstrap_timeout: 30s         # the default of 3s is too short for a busy node
     storage:
       directory: /var/lib/opamp
@@ -84,7 +85,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: collector, namespace: telemetry}
 spec:
-  minReadySeconds: 10    # the supervisor reports success after the collector has run for 5 s
+  minReadySeconds: 25    # the supervisor reports success after config_apply_timeout
   selector:
     matchLabels: {app.kubernetes.io/name: collector}
   template:

@@ -29,10 +29,14 @@ spec:
       jsonPath: .status.updateRevision
       name: Update
       type: string
-    - description: The step of the rollout, and the number of steps.
+    - description: The step of the rollout.
       jsonPath: .status.rollout.step
       name: Step
-      type: string
+      type: integer
+    - description: The number of steps.
+      jsonPath: .status.rollout.steps
+      name: Of
+      type: integer
     - description: Agents that belong to the fleet.
       jsonPath: .status.agents.matched
       name: Agents
@@ -40,6 +44,10 @@ spec:
     - description: Members that are connected.
       jsonPath: .status.agents.connected
       name: Connected
+      type: integer
+    - description: Connected members that report that they are healthy.
+      jsonPath: .status.agents.healthy
+      name: Healthy
       type: integer
     - description: Members that have applied the configuration of their revision.
       jsonPath: .status.agents.upToDate
@@ -551,7 +559,8 @@ spec:
                 description: |-
                   Decides which fleet an agent joins if several select it. Fleets in the
                   namespace of the Agent come first. Then the highest priority wins, then
-                  the oldest fleet, then the first by namespace and name.
+                  the oldest fleet by `status.firstCreatedAt`, then the first by namespace
+                  and name.
                   From -1000000 to 1000000. Default: `0`.
                 format: int32
                 maximum: 1000000
@@ -693,8 +702,9 @@ spec:
               revisionHistoryLimit:
                 description: |-
                   The number of previous revisions to keep, in addition to those that
-                  members currently get. Each revision is a Secret owned by the fleet.
-                  Revisions that were never completed are deleted first.
+                  members currently get, and the last good one. Each revision is a Secret.
+                  Revisions that were never completed are deleted first. The operator
+                  keeps the Secrets of a deleted fleet for a week.
                   From 0 to 100. Default: `10`.
                 format: int32
                 maximum: 100
@@ -722,10 +732,10 @@ spec:
                     type: string
                   maxFailures:
                     description: |-
-                      How many agents may fail: a number, or a percentage of the agents whose
-                      offer changes. Each step tolerates its share of them, rounded down. If
-                      more connected members refuse a completed revision, the fleet is
-                      `Stalled, AgentsFailed`. Default: `2%`.
+                      How many agents may fail: a number, or a percentage of the connected
+                      agents whose offer changes. Each step tolerates its share of them,
+                      rounded down. If more connected members refuse a completed revision, the
+                      fleet is `Stalled, AgentsFailed`. Default: `2%`.
                     maximum: 1000000
                     minimum: 0
                     pattern: ^(100|[1-9]?[0-9])%$
@@ -742,7 +752,8 @@ spec:
                       How long an agent may apply the update, be unhealthy or be disconnected
                       before it counts as failed. The format is hours, minutes and seconds,
                       such as `1h30m`; at least `10s`. A step fails if it takes longer than
-                      twice the sum of this time and its `soak`. Default: `10m`.
+                      twice the sum of this time and its `soak`. Each percent of a package's
+                      download starts both periods again. Default: `10m`.
                     maxLength: 32
                     minLength: 2
                     type: string
@@ -1157,6 +1168,12 @@ spec:
                 maxItems: 20
                 type: array
                 x-kubernetes-list-type: atomic
+              firstCreatedAt:
+                description: |-
+                  When a fleet with this name was first created. A fleet that is restored,
+                  or created again within a week, keeps this time and its history.
+                format: date-time
+                type: string
               observedGeneration:
                 default: -1
                 description: |-
@@ -1191,16 +1208,19 @@ spec:
 
                         Possible values:
                         - `Progressing`: its rollout has not ended yet.
-                        - `Completed`: it became the current revision.
+                        - `Completed`: it became the current revision, and an agent has run it.
+                        - `Untried`: it became the current revision, but no agent has run it.
                         - `Failed`: too many agents failed.
                         - `Aborted`: a user aborted its rollout.
-                        - `Superseded`: the content changed during its rollout, or a user
-                          returned from it to the previous revision.
+                        - `Undone`: a user returned from it to an earlier revision.
+                        - `Superseded`: the content changed during its rollout.
                       enum:
                       - Progressing
                       - Completed
+                      - Untried
                       - Failed
                       - Aborted
+                      - Undone
                       - Superseded
                       type: string
                   required:
@@ -1208,7 +1228,7 @@ spec:
                   - hash
                   - outcome
                   type: object
-                maxItems: 103
+                maxItems: 104
                 type: array
                 x-kubernetes-list-type: atomic
               rollout:
@@ -1226,7 +1246,7 @@ spec:
                       The number of agents by result. The numbers change only while the phase
                       is `Progressing`.
                     properties:
-                      concerned:
+                      affected:
                         description: Members whose offer differs between the two revisions.
                         format: int64
                         minimum: 0
@@ -1256,44 +1276,196 @@ spec:
                         format: int64
                         minimum: 0
                         type: integer
+                      soaking:
+                        description: |-
+                          Those of the pending agents that run the update without a problem, and
+                          only wait for the end of the `soak`.
+                        format: int64
+                        minimum: 0
+                        type: integer
                       succeeded:
                         description: Agents that have run the update for the `soak` of this step.
                         format: int64
                         minimum: 0
                         type: integer
                     required:
-                    - concerned
+                    - affected
                     - failed
                     - given
                     - pending
                     - succeeded
                     type: object
-                  atOnce:
-                    description: |-
-                      True after a promotion or an undo: all members get the update at once,
-                      and the operator does not roll it back by itself.
-                    type: boolean
                   attempt:
                     description: |-
-                      The `epoch` at the start of this attempt. The commands in the annotation
-                      `opamp.dev/rollout` refer to it. Absent after the content has returned
-                      to the current revision.
-                    format: int64
-                    minimum: 0
-                    type: integer
-                  epoch:
+                      Names this try to roll out the update revision: the revision, and a
+                      number that no earlier attempt had. Each command in the annotation
+                      `opamp.dev/rollout` contains it, and so affects no other attempt.
+                    maxLength: 32
+                    type: string
+                  canaries:
                     description: |-
-                      Grows with every decision about the members' revisions, so that an older
-                      decision never replaces a newer one.
-                    format: int64
-                    minimum: 0
-                    type: integer
-                  leaderSince:
+                      The instance UIDs of the agents in the first step, unless it has a
+                      selector or more than 20 agents.
+                    items:
+                      maxLength: 36
+                      type: string
+                    maxItems: 22
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  internal:
                     description: |-
-                      Identifies the last leader that has counted `agents` with news of all of
-                      them: the time of its election. If another leader finds fewer agents in
-                      the step, they are `lost`.
-                    format: date-time
+                      What the leader tells the other replicas, and the next leader. Do not
+                      depend on it; any version of the operator may change it.
+                    properties:
+                      attemptEpoch:
+                        description: |-
+                          The `epoch` at the start of this attempt. It is 0 after the content has
+                          returned to the current revision.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      epoch:
+                        description: |-
+                          Grows with every decision about the rollout, so that an older decision
+                          never replaces a newer one.
+                        format: int64
+                        minimum: 0
+                        type: integer
+                      failedElsewhere:
+                        description: |-
+                          The object whose edit has failed in another fleet while this one waited.
+                          The first step then waits until the edit succeeds somewhere.
+                        maxLength: 300
+                        type: string
+                      leaderSince:
+                        description: |-
+                          Identifies the last leader that has counted `agents` with news of all of
+                          them: the time of its election. If another leader finds fewer agents in
+                          the step, they are `lost`.
+                        format: date-time
+                        type: string
+                      selector:
+                        description: The selector that the first step had when the attempt started.
+                        properties:
+                          matchAttributes:
+                            additionalProperties:
+                              maxLength: 256
+                              type: string
+                            description: |-
+                              Attributes and their required values. Identifying and non-identifying
+                              attributes are equivalent; if an agent reports the same key in both, the
+                              identifying value is used. Values that are not strings are compared in
+                              their JSON form, as in `status.attributes` of the Agent.
+                              At most 32 keys, values of at most 256 characters.
+                            maxProperties: 32
+                            type: object
+                            x-kubernetes-map-type: atomic
+                            x-kubernetes-validations:
+                            - message: "matchAttributes: an attribute's name must not be empty"
+                              rule: "!('' in self)"
+                          matchExpressions:
+                            description: |-
+                              Requirements for attributes. All of them must be met, together with
+                              `matchAttributes`. At most 32.
+                            items:
+                              description: A requirement for one attribute.
+                              properties:
+                                key:
+                                  description: The attribute's name, such as `os.type`, of 1 to 256 characters.
+                                  maxLength: 256
+                                  minLength: 1
+                                  type: string
+                                operator:
+                                  description: |-
+                                    How the attribute is compared.
+
+                                    Possible values:
+                                    - `In`: the attribute has one of the values.
+                                    - `NotIn`: the attribute has none of the values, or is absent.
+                                    - `Exists`: the attribute is present, with any value.
+                                    - `DoesNotExist`: the attribute is absent.
+                                  enum:
+                                  - In
+                                  - NotIn
+                                  - Exists
+                                  - DoesNotExist
+                                  type: string
+                                values:
+                                  description: |-
+                                    The values for `In` and `NotIn`, at least one. Absent for `Exists` and
+                                    `DoesNotExist`. At most 64 values of at most 256 characters.
+                                  items:
+                                    maxLength: 256
+                                    type: string
+                                  maxItems: 64
+                                  type: array
+                                  x-kubernetes-list-type: atomic
+                              required:
+                              - key
+                              - operator
+                              type: object
+                              x-kubernetes-validations:
+                              - message: "values: the operators In and NotIn need at least one value"
+                                rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
+                              - message: "values: must be absent with the operators Exists and DoesNotExist"
+                                rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
+                            maxItems: 32
+                            type: array
+                            x-kubernetes-list-type: atomic
+                        type: object
+                      setAside:
+                        description: |-
+                          The pinned or failed revision that the spec asked for when this rotation
+                          began. No attempt for it starts by itself.
+                        maxLength: 10
+                        type: string
+                      substitutes:
+                        description: How many agents the first step has got because its own proved nothing.
+                        format: int32
+                        minimum: 0
+                        type: integer
+                      targetThreshold:
+                        description: |-
+                          The `threshold` that this step will reach. Present only while a step
+                          that adds more than 10,000 agents has waves left.
+                        maxLength: 18
+                        type: string
+                      threshold:
+                        description: |-
+                          Which members are offered the update revision: `All`, or those whose
+                          position is below this hexadecimal number. The canaries have position 0;
+                          that of any other agent is a hash of the agent and the revision.
+                        maxLength: 18
+                        type: string
+                      trigger:
+                        description: |-
+                          What has started the attempt.
+
+                          Possible values:
+                          - `Edit` (if absent): a change of the content.
+                          - `Retry`: that command. The attempt does not wait for other fleets.
+                          - `Rotate`: that command. The update is the previous revision with new
+                            values of its Secrets, and so does not come from the spec.
+                        enum:
+                        - Retry
+                        - Rotate
+                        - Edit
+                        type: string
+                    type: object
+                  pace:
+                    description: |-
+                      Which steps the attempt takes.
+
+                      Possible values:
+                      - `Stepwise` (if absent): those in `spec.rollout.steps`.
+                      - `Quick`: one agent, then all. The content has returned to the revision
+                        before the current one.
+                      - `AtOnce`: none, and the operator does not roll it back by itself. A
+                        user has promoted the revision, or has undone the current one.
+                    enum:
+                    - Quick
+                    - AtOnce
+                    - Stepwise
                     type: string
                   phase:
                     description: |-
@@ -1301,7 +1473,8 @@ spec:
 
                       Possible values:
                       - `Progressing`: members get the update revision step by step.
-                      - `Halted`: too many agents have failed. All keep what they have.
+                      - `Halted`: too many agents have failed. All keep what they have, and
+                        new members get the current revision.
                       - `RolledBack`: too many agents have failed, or a user has aborted the
                         rollout. All are offered the current revision.
                       - `Completed`: the update has become the current revision. The state
@@ -1312,106 +1485,30 @@ spec:
                     - RolledBack
                     - Halted
                     type: string
-                  selector:
-                    description: The selector that the first step had when the attempt started.
-                    properties:
-                      matchAttributes:
-                        additionalProperties:
-                          maxLength: 256
-                          type: string
-                        description: |-
-                          Attributes and their required values. Identifying and non-identifying
-                          attributes are equivalent; if an agent reports the same key in both, the
-                          identifying value is used. Values that are not strings are compared in
-                          their JSON form, as in `status.attributes` of the Agent.
-                          At most 32 keys, values of at most 256 characters.
-                        maxProperties: 32
-                        type: object
-                        x-kubernetes-map-type: atomic
-                        x-kubernetes-validations:
-                        - message: "matchAttributes: an attribute's name must not be empty"
-                          rule: "!('' in self)"
-                      matchExpressions:
-                        description: |-
-                          Requirements for attributes. All of them must be met, together with
-                          `matchAttributes`. At most 32.
-                        items:
-                          description: A requirement for one attribute.
-                          properties:
-                            key:
-                              description: The attribute's name, such as `os.type`, of 1 to 256 characters.
-                              maxLength: 256
-                              minLength: 1
-                              type: string
-                            operator:
-                              description: |-
-                                How the attribute is compared.
-
-                                Possible values:
-                                - `In`: the attribute has one of the values.
-                                - `NotIn`: the attribute has none of the values, or is absent.
-                                - `Exists`: the attribute is present, with any value.
-                                - `DoesNotExist`: the attribute is absent.
-                              enum:
-                              - In
-                              - NotIn
-                              - Exists
-                              - DoesNotExist
-                              type: string
-                            values:
-                              description: |-
-                                The values for `In` and `NotIn`, at least one. Absent for `Exists` and
-                                `DoesNotExist`. At most 64 values of at most 256 characters.
-                              items:
-                                maxLength: 256
-                                type: string
-                              maxItems: 64
-                              type: array
-                              x-kubernetes-list-type: atomic
-                          required:
-                          - key
-                          - operator
-                          type: object
-                          x-kubernetes-validations:
-                          - message: "values: the operators In and NotIn need at least one value"
-                            rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
-                          - message: "values: must be absent with the operators Exists and DoesNotExist"
-                            rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
-                        maxItems: 32
-                        type: array
-                        x-kubernetes-list-type: atomic
-                    type: object
                   startedAt:
                     description: When the attempt started.
                     format: date-time
                     type: string
                   step:
                     description: |-
-                      The step and the number of steps, such as `2/4`. The step is 0 until
-                      the first one begins.
-                    maxLength: 5
-                    type: string
+                      The number of the step, counted from 1. It is absent until the first
+                      step begins.
+                    format: int32
+                    maximum: 16
+                    minimum: 0
+                    type: integer
                   stepStartedAt:
                     description: When the step began, or its last wave.
                     format: date-time
                     type: string
-                  targetThreshold:
-                    description: |-
-                      The `threshold` that this step will reach. Present only while a step
-                      that adds more than 10,000 agents has waves left.
-                    maxLength: 18
-                    type: string
-                  threshold:
-                    description: |-
-                      Which members are offered the update revision: `All`, or those whose
-                      bucket is below this hexadecimal number. The bucket is a hash of the
-                      agent and the revision.
-                    maxLength: 18
-                    type: string
+                  steps:
+                    description: The number of steps.
+                    format: int32
+                    maximum: 16
+                    minimum: 0
+                    type: integer
                 required:
-                - epoch
                 - phase
-                - threshold
                 type: object
               updateRevision:
                 description: |-
@@ -1419,6 +1516,17 @@ spec:
                   its hash. If no update is in progress, it equals `currentRevision`.
                 maxLength: 10
                 type: string
+              waitingSecrets:
+                description: |-
+                  The Secrets with a new value that a pin, a freeze, a pause or a failed
+                  edit keeps from the members, at most 8. The message of `Ready` has the
+                  command that rolls out only these values.
+                items:
+                  maxLength: 253
+                  type: string
+                maxItems: 8
+                type: array
+                x-kubernetes-list-type: atomic
               warnings:
                 description: |-
                   Possible mistakes in the offered revision, at most 8: a pipeline uses a

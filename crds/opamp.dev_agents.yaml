@@ -765,6 +765,22 @@ spec:
                   revision that offers the same to this agent causes no write, so it
                   shows here only with the next change of the agent.
                 properties:
+                  baseline:
+                    description: |-
+                      How the agent did with the last good revision before it got this one.
+
+                      Possible values:
+                      - `Healthy`: it was not unhealthy with it, or never ran one.
+                      - `Unhealthy`: it was unhealthy, so a rollout ignores its health.
+                      - `Recovering`: it was healthy, but comes from another revision, which
+                        may be the reason why it is unhealthy now.
+
+                      Default: `Healthy`.
+                    enum:
+                    - Unhealthy
+                    - Recovering
+                    - Healthy
+                    type: string
                   disturbedAt:
                     description: |-
                       When the agent last restarted with the revision, or began or ended the
@@ -774,8 +790,8 @@ spec:
                     type: string
                   epoch:
                     description: |-
-                      The `status.rollout.epoch` of the fleet when it assigned the revision.
-                      A new attempt assigns the same revision again.
+                      The `status.rollout.internal.epoch` of the fleet when it assigned the
+                      revision. A new attempt assigns the same revision again.
                     format: int64
                     minimum: 0
                     type: integer
@@ -798,9 +814,9 @@ spec:
                     type: string
                   restarts:
                     description: |-
-                      How often `health.startedAt` has changed since the agent applied the
-                      revision. After 10 minutes without a restart, the next one counts as the
-                      first. In a rollout, an agent with two restarts has failed.
+                      How often the agent has restarted since it applied the revision. After
+                      10 minutes without a restart, the next one counts as the first. In a
+                      rollout, an agent with two restarts has failed.
                     format: int32
                     minimum: 0
                     type: integer
@@ -810,11 +826,6 @@ spec:
                       of withheld connection settings renew this time, and so the soak.
                     format: date-time
                     type: string
-                  wasUnhealthy:
-                    description: |-
-                      True if the agent was unhealthy before it got the revision. The rollout
-                      then ignores its health.
-                    type: boolean
                 required:
                 - epoch
                 - fleetUID

@@ -42,8 +42,9 @@ spec:
           ConnectionSettings have no effect until an AgentFleet names them in
           `spec.connectionSettings`. They are part of the fleet's revision, but the
           values in Secrets and ConfigMaps that they refer to are not: a changed value
-          is offered at once and never rolled back. An agent that cannot use the
-          offered settings keeps its old connection and reports the error.
+          is offered at once and never rolled back. Only the headers of own telemetry
+          take the steps, because they restart a collector. An agent that cannot use
+          the offered settings keeps its old connection and reports the error.
         properties:
           spec:
             description: Where and how agents connect.

@@ -40,7 +40,7 @@ pub mod kubernetes;
 pub mod log_filter;
 mod log_limiter;
 pub mod probe;
-mod replicas;
+pub mod replicas;
 pub mod run;
 mod ui;
 

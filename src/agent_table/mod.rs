@@ -35,7 +35,7 @@ use axum::{
 use bytes::Bytes;
 use http::StatusCode;
 use opamp::{InstanceUid, memory::MemoryBudget};
-use opamp_operator_core::agent_facts::News;
+use opamp_operator_core::{agent_facts::News, agent_summary::AgentSummary};
 use opamp_server::{now, work::off_runtime};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -45,7 +45,11 @@ use self::{
     batch::{Batch, BatchRefusal, Receipt},
     parts::ReplicaParts,
 };
-use crate::{agents::cache::AgentCache, fleet_cache::FleetCache, kubernetes::leases::SharedLiveness};
+use crate::{
+    agents::cache::AgentCache,
+    fleet_cache::FleetCache,
+    kubernetes::leases::{HolderIdentity, SharedLiveness},
+};
 
 const ROUTE: &str = "/v1/facts";
 
@@ -181,6 +185,17 @@ impl AgentTable {
     /// Returns whether this replica is the leader, so that the table has more than the objects.
     pub fn is_leading(&self) -> bool {
         self.parts.lock().is_some()
+    }
+
+    /// Returns whether an object shows a member as connected to a replica that knows nothing of it. Such an object has
+    /// returned with an older state of etcd, and no replica will ever write it.
+    pub fn is_abandoned(&self, object: &AgentSummary) -> bool {
+        let Some(connection) = &object.connection else { return false };
+        if !object.is_connected() || object.facts.fleet.is_none() {
+            return false;
+        }
+        let replica = HolderIdentity::new(&connection.replica, &connection.incarnation);
+        self.parts.lock().as_ref().is_some_and(|parts| parts.lacks(&replica, object.uid, connection.since))
     }
 
     /// Returns whether a replica says that this agent is connected, whatever its object shows.

@@ -294,6 +294,12 @@ impl ReplicaParts {
         versions.any(|facts| facts.is_connected() && !facts.is_unknown)
     }
 
+    /// Returns whether a replica has reported everything since this time, but nothing about this agent.
+    pub fn lacks(&self, replica: &HolderIdentity, uid: InstanceUid, since: Timestamp) -> bool {
+        let Some(part) = self.parts.get(replica) else { return false };
+        part.complete_until().is_some_and(|until| since < until) && !part.agents.contains_key(&uid)
+    }
+
     /// Forgets what replicas that are gone knew about the agents that have returned to another one.
     pub fn forget_returned_agents(&mut self) {
         let gone = self.parts.iter().filter(|(_, part)| part.state == PartState::Gone);
@@ -311,7 +317,7 @@ impl ReplicaParts {
     pub fn snapshot(&self) -> Snapshot {
         let parts = self.parts.iter().map(|(holder, part)| PartSnapshot {
             holder: holder.clone(),
-            is_current: part.is_current(),
+            complete_until: part.complete_until(),
             agents: part.agents.iter().map(|(uid, facts)| (*uid, Arc::clone(facts))).collect(),
         });
         Snapshot(parts.collect())
@@ -334,6 +340,11 @@ impl Part {
 
     fn is_current(&self) -> bool {
         self.state == PartState::Reporting && self.unlisted.is_none()
+    }
+
+    /// An object contains whole seconds, and the clocks of replicas differ a little, so this leaves a margin.
+    fn complete_until(&self) -> Option<Timestamp> {
+        self.is_current().then(|| self.news_until.checked_sub(SILENCE_LIMIT).unwrap_or(Timestamp::MIN))
     }
 
     /// Returns agents without attributes whose clients have room for them now.

@@ -2,11 +2,15 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use jiff::Timestamp;
 use opamp::InstanceUid;
-use opamp_operator_api::ObjectKey;
-use opamp_operator_core::{agent_facts::AgentFacts, agent_summary::AgentSummary};
+use opamp_operator_api::{ObjectKey, reasons::AgentReason};
+use opamp_operator_core::{
+    agent_facts::{AgentFacts, ConditionFacts},
+    agent_summary::AgentSummary,
+};
 
-use super::versions::{is_reassigned, latest};
+use super::versions::{is_reassigned, latest, with_other_reports};
 use crate::kubernetes::leases::HolderIdentity;
 
 /// The parts of all replicas at one time.
@@ -15,8 +19,9 @@ pub(super) struct Snapshot(pub Vec<PartSnapshot>);
 
 pub(super) struct PartSnapshot {
     pub holder: HolderIdentity,
-    /// Whether the replica reports, and has listed all its agents.
-    pub is_current: bool,
+    /// The replica has reported each agent that has connected to it before this time. `None` unless it reports, and has
+    /// listed all its agents.
+    pub complete_until: Option<Timestamp>,
     /// Ordered by instance UID.
     pub agents: Vec<(InstanceUid, Arc<AgentFacts>)>,
 }
@@ -74,25 +79,36 @@ impl Snapshot {
     ) -> Option<Arc<AgentFacts>> {
         let object = sources.clone().find_map(|source| source.object_in(namespace));
         let reported = sources.clone().filter_map(|source| source.reported_in(namespace));
-        let Some(object) = object else { return latest(reported).cloned() };
+        let Some(object) = object else { return Some(with_other_reports(latest(reported.clone())?, reported)) };
 
         // The replica that writes an object knows at least as much as the object shows.
         let has_writer_reported = sources.any(|source| source.has_written(object));
         let recorded = if has_writer_reported { None } else { Some(&object.facts) };
-        let chosen = latest(recorded.into_iter().chain(reported))?;
+        let chosen = latest(recorded.into_iter().chain(reported.clone()))?;
         if is_reassigned(chosen, &object.facts) {
             return Some(Arc::clone(&object.facts));
         }
-        let mut chosen = Arc::clone(chosen);
-        if Arc::ptr_eq(&chosen, &object.facts) && chosen.is_connected() && self.is_writer_silent(object) {
-            Arc::make_mut(&mut chosen).is_unknown = true;
+        if Arc::ptr_eq(chosen, &object.facts) && chosen.is_connected() {
+            return Some(self.without_report(object));
         }
-        Some(chosen)
+        Some(with_other_reports(chosen, reported))
     }
 
-    fn is_writer_silent(&self, object: &AgentSummary) -> bool {
-        let Some(connection) = &object.connection else { return false };
-        !self.0.iter().any(|part| part.is_current && part.holder.is(&connection.replica, &connection.incarnation))
+    /// Returns the facts of an agent that only its object shows as connected.
+    fn without_report(&self, object: &AgentSummary) -> Arc<AgentFacts> {
+        let mut facts = Arc::clone(&object.facts);
+        let Some(connection) = &object.connection else { return facts };
+        let writer = self.0.iter().find(|part| part.holder.is(&connection.replica, &connection.incarnation));
+        match writer.and_then(|part| part.complete_until) {
+            None => Arc::make_mut(&mut facts).is_unknown = true,
+            // The object has returned with an older state of etcd.
+            Some(until) if connection.since < until && facts.fleet.is_some() => {
+                Arc::make_mut(&mut facts).connected =
+                    Some(ConditionFacts::next(None, AgentReason::ReplicaGone, connection.since));
+            }
+            Some(_) => {}
+        }
+        facts
     }
 }
 

@@ -5,9 +5,9 @@ use std::{
 
 use jiff::Timestamp;
 use opamp::{InstanceUid, memory::MemoryBudget, time::Now};
-use opamp_operator_api::{ObjectKey, reasons::AgentReason, remote_config::TemplateMode};
+use opamp_operator_api::{ObjectKey, reasons::AgentReason, remote_config::TemplateMode, rollout::HealthBaseline};
 use opamp_operator_core::{
-    agent_facts::{AgentFacts, ConditionFacts, Coverage, News, RevisionFacts, SessionFacts},
+    agent_facts::{AgentFacts, ConditionFacts, Coverage, Delivery, News, RevisionFacts, SessionFacts},
     agent_summary::AgentSummary,
     fixtures::{facts, fleet, member, revision, summaries, with},
     fleets::{
@@ -15,7 +15,7 @@ use opamp_operator_core::{
         fleet::{Offering, Revisions, RolloutAttempt},
     },
     revisions::revision::ContentOrigin,
-    rollout::order::Threshold,
+    rollout::order::{AgentOrder, Threshold},
 };
 use serde_json::{Value, json};
 
@@ -50,7 +50,13 @@ impl Leader {
     fn new() -> Self {
         let content = revision("update", ContentOrigin::Inline, TemplateMode::Disabled);
         let update = content.hash().short();
-        let attempt = Some(Arc::new(RolloutAttempt { rollout_epoch: 2, started_at: START, step: 1, selector: None }));
+        let attempt = Some(Arc::new(RolloutAttempt {
+            rollout_epoch: 2,
+            started_at: START,
+            step: 1,
+            order: AgentOrder::default(),
+            is_stopped: false,
+        }));
         let loaded = Some(Arc::new(LoadedRevision::new(content.hash(), content)));
         let revisions =
             Revisions { current: None, update: loaded, threshold: Threshold::All, rollout_epoch: 2, attempt };
@@ -307,7 +313,8 @@ fn unhealthy_agent_that_moves_keeps_its_soak_only_if_its_health_does_not_count()
         let mut leader = Leader::listed();
         let healthy = Some(ConditionFacts::next(None, AgentReason::ReportedUnhealthy, START));
         let mut first = AgentFacts { healthy, ..leader.updated_agent(1) };
-        first.revision.as_mut().unwrap().was_unhealthy = was_unhealthy;
+        first.revision.as_mut().unwrap().baseline =
+            if was_unhealthy { HealthBaseline::Unhealthy } else { HealthBaseline::Healthy };
         leader.report("a", [first]);
         leader.wait(2);
         leader.report("b", [AgentFacts { healthy, ..leader.updated_agent(1) }]);
@@ -326,6 +333,23 @@ fn agent_that_polls_elsewhere_is_not_lost_until_it_says_goodbye() {
         leader.report("b", [leader.ended(polling(leader.agent(1)), reason)]);
         assert_eq!(leader.states(), [expected], "{reason:?}");
     }
+}
+
+#[test]
+fn agent_that_polls_has_the_update_and_its_faults_whichever_replica_heard_it_last() {
+    let mut leader = Leader::listed();
+    let mut at_a = polling(leader.updated_agent(1));
+    let mut at_b = at_a.clone();
+    leader.wait(3);
+    let crashed_at = leader.now.wall;
+    let sent = at_a.revision.as_mut().unwrap();
+    (sent.delivery, sent.restarted_at) = (Delivery::Sent, Some(crashed_at));
+    leader.report("a", [at_a]);
+    at_b.revision.as_mut().unwrap().delivery = Delivery::Awaited;
+    at_b.session.as_mut().unwrap().heard_at = crashed_at;
+    leader.report("b", [at_b]);
+    let revision = leader.agents()[0].revision.clone().unwrap();
+    assert_eq!((revision.delivery, revision.undisturbed_since), (Delivery::Sent, crashed_at));
 }
 
 #[test]

@@ -3,14 +3,53 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use opamp_operator_core::agent_facts::AgentFacts;
+use opamp_operator_core::agent_facts::{AgentFacts, Delivery, RevisionFacts};
 
 /// Returns the version that knows the most. Among equal ones, that is the last.
 pub(super) fn latest<'a>(versions: impl Iterator<Item = &'a Arc<AgentFacts>> + Clone) -> Option<&'a Arc<AgentFacts>> {
     // A replica cannot tell an agent that has stopped polling from one that polls elsewhere.
     let polls_somewhere = versions.clone().any(|version| version.polls() && version.is_connected());
     let has_lost_polls = |version: &AgentFacts| version.polls() && !version.is_connected() && !version.said_goodbye();
-    versions.filter(|version| !(polls_somewhere && has_lost_polls(version))).max_by_key(|version| heard_at(version))
+    let current = versions.filter(|version| !(polls_somewhere && has_lost_polls(version)));
+    current.max_by_key(|version| heard_at(version))
+}
+
+/// Adds to a version of an agent that polls what only other replicas have seen: that it was sent its revision, and the
+/// faults that start its soak again.
+pub(super) fn with_other_reports<'a>(
+    chosen: &Arc<AgentFacts>,
+    versions: impl Iterator<Item = &'a Arc<AgentFacts>>,
+) -> Arc<AgentFacts> {
+    let mut facts = Arc::clone(chosen);
+    let (true, Some(own)) = (chosen.polls(), &chosen.revision) else { return facts };
+    let mut revision = own.clone();
+    for other in versions.filter(|version| !Arc::ptr_eq(version, chosen)) {
+        if own.delivery == Delivery::Awaited
+            && let Some(delivered) = delivered(other, &own.hash)
+        {
+            revision.delivery = Delivery::Sent;
+            revision.undisturbed_since = revision.undisturbed_since.max(delivered.undisturbed_since);
+        }
+        if let Some(disturbed_at) = other.disturbed_at(own) {
+            revision.undisturbed_since = revision.undisturbed_since.max(disturbed_at);
+        }
+    }
+    if revision != *own {
+        Arc::make_mut(&mut facts).revision = Some(revision);
+    }
+    facts
+}
+
+/// Returns the revision of a version, if it has this hash and has reached the agent.
+fn delivered<'a>(version: &'a AgentFacts, hash: &str) -> Option<&'a RevisionFacts> {
+    let revision = version.revision.as_ref().filter(|revision| *revision.hash == *hash)?;
+    let has_reached = match revision.delivery {
+        Delivery::Awaited => false,
+        Delivery::Sent => true,
+        // An earlier report may be about content that another replica has replaced since.
+        Delivery::NotNeeded => heard_at(version) >= Some(revision.since),
+    };
+    has_reached.then_some(revision)
 }
 
 fn heard_at(version: &AgentFacts) -> Option<Timestamp> {

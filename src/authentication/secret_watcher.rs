@@ -7,7 +7,6 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream::BoxStream};
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::runtime::watcher::Event;
 use opamp_operator_api::{
@@ -122,7 +121,7 @@ impl WatchedSecrets {
                 "several Secrets contain the same token or password but bind it to different fleets; ignoring all of them"
             );
         }
-        authenticator.replace_credentials(CredentialSnapshot { secrets, authorities }, Timestamp::now());
+        authenticator.replace_credentials(CredentialSnapshot { secrets, authorities }, opamp_server::now().wall);
         authenticator.unusable_cas.send_if_modified(|known| std::mem::replace(known, unusable) != *known);
         let has_cas = has_fleets && self.ca_watches.keys().all(|key| self.cas.contains_key(key));
         let is_complete = has_cas && self.tokens.is_complete() && self.passwords.is_complete();

@@ -13,7 +13,8 @@ use opamp::{
 use opamp_operator_core::{
     agent_facts::RevisionFacts,
     fleets::{
-        Assignment, AssignmentInput, AssignmentOutcome, FleetEntry, FleetSnapshot, LoadedRevision, UnmatchedReason,
+        Assignment, AssignmentInput, AssignmentOutcome, Contact, FleetEntry, FleetSnapshot, LoadedRevision, Received,
+        UnmatchedReason,
         offers::{
             connection_settings::MemberConnectionSettings,
             remote_config::{AgentFiles, OfferError},
@@ -47,6 +48,10 @@ pub struct AgentAssignment {
     skipped_rollout_epoch: i64,
     /// Whether a task renders the agent's files, or waits for its turn to do so.
     is_rendering: bool,
+    /// Whether the files of a stopped update have shown that the agent does not have it. Reset by the next revision.
+    lacks_update: bool,
+    /// The contact that the replica had when it chose the assignment.
+    contact: Contact,
     /// The files behind the offer in `assignment`.
     files: Option<Arc<AgentFiles>>,
     /// The secrets of the agent's last fleet. The agent may still quote them after that fleet is gone.
@@ -187,9 +192,26 @@ impl AgentAssignment {
 
     /// Looks up the assignment. It stays outdated if its files would take long to render.
     fn assign(&mut self, input: &AssignmentInput<'_>, source: AssignmentSource<'_>) {
+        self.look_up(input, source);
+        if self.files.is_some() && !self.has_revision() {
+            self.lacks_update = true;
+            self.look_up(&AssignmentInput { received: Received::Nothing, ..*input }, source);
+        }
+        if self.has_revision() {
+            self.lacks_update = false;
+        }
+    }
+
+    /// Returns whether the agent comes from another replica, and is known not to have the update.
+    pub fn lacks_update(&self) -> bool {
+        self.lacks_update
+    }
+
+    fn look_up(&mut self, input: &AssignmentInput<'_>, source: AssignmentSource<'_>) {
         let AssignmentSource { fleets, rendered, account } = source;
         let previous = self.files.take();
         self.generation = Some(fleets.generation());
+        self.contact = fleets.contact();
         let next = fleets.assign(input, |revision: &LoadedRevision, attributes: &Attributes| {
             let known = [rendered, previous.as_ref()].into_iter().flatten();
             if let Some(files) = revision.known_files(&input.uid, attributes, known) {
@@ -242,6 +264,11 @@ impl AgentAssignment {
             }
             Assignment::Matched(..) | Assignment::Unmatched(_) => false,
         }
+    }
+
+    /// Returns whether other replicas may know a later state of the fleet for a long time.
+    pub fn is_cut_off(&self) -> bool {
+        self.contact == Contact::CutOff
     }
 
     /// Returns whether this replica has chosen a revision for the agent.

@@ -204,7 +204,7 @@ pub fn stores_effective_configs(fleet: &FleetEntry) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use opamp::InstanceUid;
+    use opamp::{InstanceUid, reports::Words};
     use opamp_operator_api::agent_fleet::AgentFleet;
     use opamp_operator_core::fleets::fleet::Offering;
     use serde_json::json;
@@ -223,7 +223,14 @@ mod tests {
     }
 
     fn reported(hash: u8) -> EffectiveConfigSummary {
-        EffectiveConfigSummary { hash: [hash; 32], size: 5, roles: None }
+        EffectiveConfigSummary {
+            hash: [hash; 32],
+            size: 5,
+            roles: None,
+            is_echo: false,
+            is_outdated: false,
+            words: Words::default(),
+        }
     }
 
     const SECRET: &str = "opamp-effective-1";

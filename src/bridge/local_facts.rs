@@ -44,7 +44,8 @@ impl Bridge {
     /// Returns whether a rollout still needs this replica's word on an agent that has left.
     pub(super) fn rollout_needs(&self, state: &AgentState) -> bool {
         let Some(facts) = &state.facts else { return false };
-        // The replica to which it has moved reports it.
-        state.remote_claim(&self.settings.owner).is_none() && self.parts.fleet_cache.load().rollout_needs(facts)
+        // The replica to which it has moved reports it. But the last polls of an agent may have reached only this one.
+        let has_moved = !facts.polls() && state.remote_claim(&self.settings.owner).is_some();
+        !has_moved && self.parts.fleet_cache.load().rollout_needs(facts)
     }
 }

@@ -30,7 +30,8 @@ impl Bridge {
         let attributes = reported.or_else(|| state.session.record().description.clone());
         let known = state.assignment.files().cloned();
         let facts = state.facts.clone();
-        let received = received(facts.as_deref(), state.session.record(), &state.assignment);
+        let object = state.object.clone();
+        let received = received(facts.as_deref(), object.as_deref(), &state.session, &state.assignment);
         drop(state);
 
         let objects = self.parts.agent_cache.get(&uid);

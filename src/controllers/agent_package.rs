@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use jiff::Timestamp;
 use kube::ResourceExt as _;
 use opamp_operator_api::{agent_package::AgentPackage, reasons::PackageReason};
 use opamp_operator_core::{
@@ -37,6 +36,7 @@ async fn reconcile(
     let validated = Arc::clone(&package);
     let fault = all.compute(&inputs, move |found| RevisionPackage::new(&validated, found).err()).await?;
     let reason = Option::clone(&fault).unwrap_or((PackageReason::Valid, String::new()));
-    let update = plan_input_status(&package.metadata, package.status.as_ref(), &[reason], &fleets, Timestamp::now());
+    let update =
+        plan_input_status(&package.metadata, package.status.as_ref(), &[reason], &fleets, opamp_server::now().wall);
     all.apply(&package, update, &context.replica).await
 }

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use jiff::Timestamp;
 use kube::{ResourceExt as _, runtime::controller::Action};
 use opamp_operator_api::{connection_settings::ConnectionSettings, reasons::ConnectionSettingsReason};
 use opamp_operator_core::{
@@ -50,6 +49,6 @@ async fn reconcile(
         return Ok(Action::requeue(RESYNC_INTERVAL));
     }
     let fleets: Vec<String> = fleets.iter().map(|fleet| fleet.name_any()).collect();
-    let update = plan(&settings, &faults, &fleets, Timestamp::now());
+    let update = plan(&settings, &faults, &fleets, opamp_server::now().wall);
     all.apply(&settings, update, &context.replica).await
 }

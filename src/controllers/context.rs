@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
-    agent_fleet::members::Members,
+    agent_fleet::{members::Members, trials::Trials},
     certificate_context::CertificateContext,
     inputs::{InputSnapshot, sources::Sources, watches::InputWatches},
     metrics::ControllerMetrics,
@@ -83,6 +83,7 @@ pub struct LeaderContext {
     pub comparisons: Mutex<BTreeMap<ObjectKey, RevisionComparison>>,
     /// For each fleet with a recent change: the members that it does not affect, and when they were last compared.
     pub unchanged_offers: Mutex<BTreeMap<ObjectKey, (Arc<UnchangedOffers>, Instant)>>,
+    pub trials: Trials,
     pub leading_since: Timestamp,
 }
 
@@ -102,6 +103,7 @@ impl LeaderContext {
             members: ArcSwap::from_pointee(off_runtime(|| Members::read(&replica.table, replica.table.review()))),
             unchanged_offers: Mutex::default(),
             comparisons: Mutex::default(),
+            trials: Trials::default(),
             leading_since: opamp_server::now().wall,
             scope: watches.scope.clone(),
             replica,

@@ -5,7 +5,6 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use jiff::Timestamp;
 use kube::{ResourceExt as _, runtime::reflector::Store};
 use opamp_operator_api::{
     agent_fleet::{AgentFleet, AgentFleetStatus},
@@ -122,5 +121,5 @@ fn ready(status: &AgentFleetStatus) -> FleetSamples<'_> {
 fn step_age(status: &AgentFleetStatus) -> FleetSamples<'_> {
     let running = status.rollout.as_ref().filter(|rollout| rollout.phase == RolloutPhase::Progressing);
     let start = running.and_then(|rollout| rollout.step_started_at.as_ref());
-    vec![(None, start.map_or(0, |start| Timestamp::now().duration_since(start.0).as_secs()))]
+    vec![(None, start.map_or(0, |start| opamp_server::now().wall.duration_since(start.0).as_secs()))]
 }

@@ -3,7 +3,7 @@
 //! [`agent_fleet`], [`remote_config`] and [`connection_settings`] each run a `kube::runtime::Controller`. It
 //! observes the state, calls the pure functions of [`opamp_operator_core`], and writes the result. They share the
 //! [`inputs`], and [`runtime`] decides when they run. [`agent_package`] works like [`connection_settings`].
-//! [`agent_cleanup`] runs in rounds.
+//! [`agent_cleanup`] and [`orphaned_secrets`] run in rounds.
 //! [`certificate_authority`] and [`agent_certificate`] run on a [`keyed_controller`].
 //!
 //! Every change of an existing object includes the `resourceVersion` that the plan was based on. So the controllers can
@@ -22,6 +22,7 @@ mod inputs;
 mod keyed_controller;
 mod metrics;
 pub mod namespace_check;
+mod orphaned_secrets;
 mod pod_events;
 mod remote_config;
 mod runtime;
@@ -126,6 +127,7 @@ async fn load_controllers(replica: Arc<Context>, mut watches: InputWatches) -> i
             connection_settings::run(settings, &context),
             agent_package::run(packages, &context),
             agent_cleanup::run(&context),
+            orphaned_secrets::run(&context),
             pod_events::run(&context.replica),
         );
     }

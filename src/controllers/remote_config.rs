@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use jiff::Timestamp;
 use kube::{ResourceExt as _, runtime::controller::Action};
 use opamp_operator_api::{agent_fleet::AgentFleet, remote_config::RemoteConfig};
 use opamp_operator_core::{
@@ -42,7 +41,7 @@ async fn reconcile(
     let summary = all.compute(&inputs, summarise).await?;
     let fleets: Option<Vec<_>> = fleets.iter().map(|fleet| observe_fleet(fleet, &inputs, &context)).collect();
     let Some(fleets) = fleets else { return Ok(Action::requeue(RESYNC_INTERVAL)) };
-    let update = plan(&remote_config, &summary, &fleets, Timestamp::now());
+    let update = plan(&remote_config, &summary, &fleets, opamp_server::now().wall);
     all.apply(&remote_config, update, &context.replica).await
 }
 
@@ -56,7 +55,7 @@ fn observe_fleet(fleet: &AgentFleet, inputs: &InputSnapshot, context: &LeaderCon
     Some(UsingFleet {
         name: fleet.name_any(),
         warnings: warnings.map(|warning| warning.message.clone()).collect(),
-        verdict: RolloutVerdict::of(fleet, &revision),
+        verdict: RolloutVerdict::of(fleet, &revision, opamp_server::now().wall),
         rollout_started_at: rollout.and_then(|rollout| rollout.started_at.as_ref()).map(|time| time.0),
     })
 }

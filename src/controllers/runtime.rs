@@ -3,14 +3,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::ready,
-    panic::resume_unwind,
     sync::Arc,
     time::Duration,
 };
 
 use futures::{Stream, StreamExt as _, stream};
 use kube::{
-    Resource as _, ResourceExt as _,
+    Resource, ResourceExt as _,
     runtime::{
         Controller,
         controller::{self, Action},
@@ -23,11 +22,10 @@ use opamp_operator_core::revisions::{
     compile::FleetInput,
     references::{ResolvedReferences, UnresolvedReference},
 };
-use opamp_server::work::{Concurrency, FairQueue, Turn};
+use opamp_server::work::{Concurrency, FairQueue, Turn, in_background};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::{
     sync::{broadcast, watch},
-    task::spawn_blocking,
     time::Instant,
 };
 use tokio_stream::wrappers::BroadcastStream;
@@ -123,7 +121,7 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
         let affected = BroadcastStream::new(self.changes.subscribe()).map(move |changed| {
             // The controller has missed changes, and one of them may be a new object.
             let Ok(changed) = changed else {
-                return store.state().iter().map(|object| ObjectKey::of(&**object)).collect();
+                return all_keys(&store);
             };
             let states = states.lock();
             let tracks = |inputs: &&InputSnapshot| inputs.tracked.contains_key(&changed);
@@ -153,10 +151,10 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
                 Box::pin(reconcile(object, context)).await
             }
         };
+        let keys = stream::once(ready(all_keys(&self.store))).chain(stream::select(affected, triggers));
         let mut results = Box::pin(
             Controller::for_stream(stream::pending(), self.store.clone())
-                .reconcile_all_on(stream::once(ready(())))
-                .reconcile_on(stream::select(affected, triggers).flat_map(stream::iter).map(|key| object_ref(&key)))
+                .reconcile_on(keys.flat_map(stream::iter).map(|key| object_ref(&key)))
                 .run(in_turn, |object, error, _| self.retry(&ObjectKey::of(&*object), error), Arc::clone(context)),
         );
         while let Some(result) = results.next().await {
@@ -192,7 +190,7 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     fn debounce(&self, inputs: &InputSnapshot) -> Option<Duration> {
         let mut state = self.state(&inputs.object);
         let now = Instant::now();
-        if state.inputs.replace(inputs.clone()).is_none_or(|previous| previous.versions != inputs.versions) {
+        if state.inputs.replace(inputs.clone()).is_none_or(|previous| !previous.has_same_inputs(inputs)) {
             state.debounce.record_change(now);
             state.result = None;
         }
@@ -210,7 +208,7 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
     pub fn known_result(&self, inputs: &InputSnapshot) -> Option<Arc<R>> {
         let state = self.state(&inputs.object);
         let (result, expiry) = state.result.as_ref()?;
-        let is_current = state.inputs.as_ref()?.versions == inputs.versions;
+        let is_current = state.inputs.as_ref()?.has_same_inputs(inputs);
         (is_current && expiry.is_none_or(|time| Instant::now() < time)).then(|| Arc::clone(result))
     }
 
@@ -237,8 +235,7 @@ impl<K: Watchable, R: Send + Sync + 'static> ReconciledObjects<K, R> {
             let _turn = turn;
             compute(&references)
         };
-        let result = spawn_blocking(work).await;
-        let result = Arc::new(result.unwrap_or_else(|panic| resume_unwind(Box::new(panic))));
+        let result = Arc::new(in_background(work).await);
         self.set_result(&inputs.object, Arc::clone(&result), is_unreadable.then_some(RESYNC_INTERVAL));
         Ok(result)
     }
@@ -346,4 +343,11 @@ impl Turns {
 /// Returns the key under which the leader works for the namespace of an object, and keeps its results.
 pub fn share_key(object: &ObjectKey) -> ShareKey {
     ShareKey::of("controllers", Some(&object.namespace))
+}
+
+/// Returns the keys of all objects in order. The order of the store differs in each process.
+pub fn all_keys<K: Resource<DynamicType = ()> + Clone>(store: &Store<K>) -> Vec<ObjectKey> {
+    let mut keys: Vec<_> = store.state().iter().map(|object| ObjectKey::of(&**object)).collect();
+    keys.sort_unstable();
+    keys
 }

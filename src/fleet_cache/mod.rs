@@ -5,7 +5,6 @@ pub mod store;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    panic::resume_unwind,
     sync::Arc,
     time::Duration,
 };
@@ -32,12 +31,11 @@ use opamp_operator_core::{
         revision_secret::{RevisionError, canonical_form},
     },
 };
-use opamp_server::work::{Concurrency, FairQueue};
+use opamp_server::work::{Concurrency, FairQueue, in_background};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use tokio::{
     sync::{mpsc, watch},
-    task::spawn_blocking,
     time::{interval, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -388,8 +386,7 @@ async fn read_revision(
     let short_hash = key.short_hash.clone();
     let _turn = loads.turn(account.key()).await;
     // A large revision would block the sessions that run on this thread.
-    let load = spawn_blocking(move || load_revision(&secret, &short_hash, &account));
-    load.await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)))
+    in_background(move || load_revision(&secret, &short_hash, &account)).await
 }
 
 /// Checks the hash and reserves the memory before it parses anything, because tenants can replace the Secret.

@@ -27,7 +27,7 @@ fn apply_fleet(server: &ApiServer, name: &str, revision: Option<&Revision>) {
     let status = revision.map(|revision| {
         let hash = revision.hash().short();
         json!({"currentRevision": hash, "updateRevision": hash,
-            "rollout": {"phase": "Completed", "epoch": 1, "threshold": "All"}})
+            "rollout": {"phase": "Completed", "internal": {"epoch": 1, "threshold": "All"}}})
     });
     let fleet = json!({
         "metadata": {"name": name, "namespace": "telemetry"},
@@ -48,7 +48,7 @@ fn store_revision(server: &ApiServer, fleet: &str, revision: &Revision) {
 fn store_credentials(server: &ApiServer, fleet: &str, value: &'static str) {
     let owner = stored_fleet(server, fleet);
     let value = Credential { kind: CredentialKind::Value, value: Bytes::from_static(value.as_bytes()) };
-    let credentials = Credentials::new(owner.metadata.uid.as_deref().unwrap(), &BTreeMap::from([(token(), value)]));
+    let credentials = Credentials::new(fleet, &BTreeMap::from([(token(), value)]));
     server.put("secrets", credentials.to_secret(&owner, &BTreeSet::from([token()])));
 }
 

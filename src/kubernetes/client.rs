@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use http::header::DATE;
+use jiff::fmt::rfc2822::DateTimeParser;
 use kube::{Client, Config, runtime::watcher};
+use opamp_server::clock::{Reading, now, synchronize};
 
 use super::responses::pruning;
 
@@ -20,7 +23,33 @@ pub fn client_without_retry(config: &Config) -> Result<Client, kube::Error> {
     let mut config = config.clone();
     config.default_retry = false;
     config.connect_timeout = Some(CONNECT_TIMEOUT);
-    Client::try_from(config).map(pruning)
+    Client::try_from(config).map(adapt)
+}
+
+/// Returns the operator's client for requests, on top of a plain one.
+#[must_use]
+pub fn adapt(client: Client) -> Client {
+    pruning(following_its_clock(client))
+}
+
+/// Returns a client that sets the wall clock of this process by the header `Date` of each response. So all replicas
+/// have the same time, whatever the clocks of their nodes say. It is also the time in the `metadata` of objects.
+fn following_its_clock(client: Client) -> Client {
+    let namespace = client.default_namespace().to_owned();
+    let send = move |request| {
+        let client = client.clone();
+        async move {
+            let sent_at = now().instant;
+            let response = client.send(request).await?;
+            if let Some(date) = response.headers().get(DATE)
+                && let Ok(second) = DateTimeParser::new().parse_timestamp(date.as_bytes())
+            {
+                synchronize(Reading { second, sent_at, received_at: now().instant });
+            }
+            Ok::<_, kube::Error>(response)
+        }
+    };
+    Client::new(tower::service_fn(send), namespace)
 }
 
 /// Returns the configuration of a client for watches, which notices if the server stops responding. Requires

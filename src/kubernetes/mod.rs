@@ -7,7 +7,7 @@ mod backoff;
 mod client;
 mod error;
 pub mod events;
-pub(crate) mod leases;
+pub mod leases;
 mod object_cache;
 mod rate_limiter;
 mod requests;
@@ -18,7 +18,7 @@ mod watch;
 mod watch_ages;
 
 pub use backoff::WatchBackoff;
-pub use client::{client_without_retry, watch_config};
+pub use client::{adapt, client_without_retry, watch_config};
 pub use error::describe;
 pub use object_cache::{ObjectCache, ObjectCacheKey, ObjectChange, WatchNamespace};
 pub use rate_limiter::RateLimits;

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::StreamExt as _;
-use jiff::Timestamp;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{
     Api,
@@ -64,19 +63,19 @@ impl ReplicaCertificate {
         // With another type, a fleet could refer to the key.
         anyhow::ensure!(secret.type_.as_deref() == Some(SECRET_TYPE), "its type is not {SECRET_TYPE}");
         let value = |key| secret.data.as_ref().and_then(|data| data.get(key)).map_or(&[][..], |value| &value.0);
-        Ok(self.0.replace(value(CERTIFICATE), value(KEY), None, Timestamp::now())?)
+        Ok(self.0.replace(value(CERTIFICATE), value(KEY), None, opamp_server::now().wall)?)
     }
 
     /// Returns a new certificate that no other operator has.
     #[cfg(test)]
-    pub fn generate() -> Self {
+    pub(crate) fn generate() -> Self {
         let certificate = Self::default();
         certificate.load(&new_secret().unwrap()).unwrap();
         certificate
     }
 
     #[cfg(test)]
-    pub fn certified_key(&self) -> Arc<rustls::sign::CertifiedKey> {
+    pub(crate) fn certified_key(&self) -> Arc<rustls::sign::CertifiedKey> {
         self.0.certified_key().unwrap()
     }
 }

@@ -2,10 +2,10 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use axum::body::Body;
 use bytes::Bytes;
-use http::{Response, request};
+use http::{Request, Response, request};
 use http_body_util::Full;
-use hyper::body::Incoming;
 use hyper_rustls::HttpsConnector;
 use hyper_util::{
     client::legacy::{self, connect::HttpConnector},
@@ -23,6 +23,7 @@ use rustls::{
     version::TLS13,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use tower::{Service, ServiceExt as _, util::BoxCloneSyncService};
 
 use super::certificate::ReplicaCertificate;
 
@@ -31,7 +32,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The HTTP client for the other replicas. Clones share their connections.
 #[derive(Clone)]
-pub struct ReplicaClient(legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
+pub struct ReplicaClient(BoxCloneSyncService<Request<Full<Bytes>>, Response<Body>, anyhow::Error>);
 
 impl ReplicaClient {
     /// Creates a client for the replicas that have this certificate.
@@ -48,7 +49,17 @@ impl ReplicaClient {
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let mut builder = legacy::Client::builder(TokioExecutor::new());
-        Ok(Self(builder.pool_timer(TokioTimer::new()).build(HttpsConnector::from((tcp, tls)))))
+        let client = builder.pool_timer(TokioTimer::new()).build(HttpsConnector::from((tcp, tls)));
+        Ok(Self::over(client.map_response(|response| response.map(Body::new)).map_err(anyhow::Error::from)))
+    }
+
+    /// Creates a client that hands its requests to a service.
+    pub fn over<S>(service: S) -> Self
+    where
+        S: Service<Request<Full<Bytes>>, Response = Response<Body>, Error = anyhow::Error, Future: Send>,
+        S: Clone + Send + Sync + 'static,
+    {
+        Self(BoxCloneSyncService::new(service))
     }
 
     /// Sends a request for this path and query. The caller limits the time.
@@ -58,9 +69,9 @@ impl ReplicaClient {
         path: &str,
         head: request::Builder,
         body: Bytes,
-    ) -> anyhow::Result<Response<Incoming>> {
+    ) -> anyhow::Result<Response<Body>> {
         let request = head.uri(format!("https://{replica}{path}")).body(Full::new(body))?;
-        Ok(self.0.request(request).await?)
+        self.0.clone().oneshot(request).await
     }
 }
 

@@ -9,7 +9,7 @@ use opamp_server::{ListenerTls, ServerCertificate};
 use prometheus_client::{metrics::family::Family, registry::Registry};
 use tokio::net::TcpListener;
 
-use super::{ServingParts, http_server::HttpServer, settings::OperatorSettings};
+use super::{http_server::HttpServer, parts::ServingParts, settings::OperatorSettings};
 use crate::{
     authentication::senders::SenderAuthorizer,
     custom_messages::{

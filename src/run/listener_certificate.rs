@@ -35,7 +35,7 @@ impl ListenerCertificate {
     pub async fn run(mut self, watches: WatchClient) {
         let mut states = watches.watch_object(&self.secret, Kept::Summary);
         while let Some(secret) = states.next().await {
-            self.update(secret, Timestamp::now());
+            self.update(secret, opamp_server::now().wall);
         }
     }
 

@@ -27,6 +27,7 @@ pub struct ReplicaMemory {
 impl ReplicaMemory {
     /// Divides a limit in bytes. The remaining third is for the program, for work in progress, and for memory that the
     /// allocator has not returned to the system.
+    #[must_use]
     pub fn of(limit: usize) -> Self {
         let unauthenticated_connections = limit / 6 / opamp_server::Limits::UNAUTHENTICATED_BYTES;
         Self { budget: MemoryBudget::new(limit / 2), unauthenticated_connections }

@@ -41,7 +41,7 @@ pub struct OperatorSettings {
 
 impl OperatorSettings {
     /// Reads the settings from the command line. Missing ones come from the environment.
-    pub async fn load(arguments: RunArguments) -> anyhow::Result<Self> {
+    pub(super) async fn load(arguments: RunArguments) -> anyhow::Result<Self> {
         // The error text is dropped because it quotes the file, which contains credentials.
         let config = Config::infer().await.map_err(|_| match environment_variable("KUBECONFIG") {
             Some(path) => anyhow!("cannot find a cluster: KUBECONFIG={path} is not a valid kubeconfig"),
@@ -83,7 +83,7 @@ impl OperatorSettings {
     }
 
     /// Registers the metrics about the access to the API server, and about memory.
-    pub fn register_metrics(&self, registry: &mut Registry) {
+    pub(super) fn register_metrics(&self, registry: &mut Registry) {
         let skipped = ConstGauge::new(self.skipped_namespaces as u64);
         registry.register("skipped_namespaces", "Namespaces that the operator could not read at its start", skipped);
         self.watches.register_metrics(registry);
@@ -91,7 +91,7 @@ impl OperatorSettings {
     }
 
     /// Returns the rules that apply to all fleets.
-    pub fn policy(&self) -> Policy {
+    pub(super) fn policy(&self) -> Policy {
         let over_loopback = self.arguments.listen.ip().is_loopback();
         let secrets = if !self.arguments.plaintext || over_loopback || self.arguments.plaintext_secrets {
             SecretContent::Offered
@@ -107,7 +107,7 @@ impl OperatorSettings {
     }
 
     /// Returns the Secret with the certificate of the listener, or `None` if agents are served in plain text.
-    pub fn tls_secret(&self) -> Option<ObjectKey> {
+    pub(super) fn tls_secret(&self) -> Option<ObjectKey> {
         if self.arguments.plaintext {
             return None;
         }
@@ -117,13 +117,13 @@ impl OperatorSettings {
 
     /// Returns the names for the server's certificate. Returns `None` if a user provides the certificate, or if the
     /// listener serves plain text.
-    pub fn server_names(&self) -> Option<Vec<String>> {
+    pub(super) fn server_names(&self) -> Option<Vec<String>> {
         let issues_certificate = !self.arguments.plaintext && self.arguments.tls_secret.is_none();
         issues_certificate.then(|| server_names(&self.arguments.server_names, &self.namespace))
     }
 
     /// Returns the endpoint at which agents are served.
-    pub fn endpoint(&self, tls: Option<ListenerTls>) -> Endpoint {
+    pub(super) fn endpoint(&self, tls: Option<ListenerTls>) -> Endpoint {
         let (arguments, given) = (&self.arguments, &self.arguments.proxies);
         let proxies = Proxies {
             trusted: given.trusted_proxies.clone(),
@@ -138,7 +138,7 @@ impl OperatorSettings {
     }
 
     /// Returns the limits of the listener, reduced to what the process's limit of open files allows.
-    pub fn server_limits(&self) -> anyhow::Result<opamp_server::Limits> {
+    pub(super) fn server_limits(&self) -> anyhow::Result<opamp_server::Limits> {
         let given = &self.arguments.limits;
         let limits = opamp_server::Limits {
             connections: given.max_connections,
@@ -158,7 +158,7 @@ impl OperatorSettings {
     }
 
     /// Returns the limits of the status writer.
-    pub fn writer_limits(&self) -> WriterLimits {
+    pub(super) fn writer_limits(&self) -> WriterLimits {
         let given = &self.arguments.limits;
         WriterLimits {
             budget: RateLimits { per_second: rate(given.write_rate), burst: rate(given.write_burst) },
@@ -168,7 +168,7 @@ impl OperatorSettings {
     }
 
     /// Returns the settings of the bridge.
-    pub fn bridge(&self) -> bridge::BridgeSettings {
+    pub(super) fn bridge(&self) -> bridge::BridgeSettings {
         let given = &self.arguments.limits;
         bridge::BridgeSettings {
             own_namespace: self.namespace.clone(),

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use axum::Router;
 use tokio::net::TcpListener;
 
-use super::{ServingParts, http_server::HttpServer, settings::OperatorSettings};
+use super::{http_server::HttpServer, parts::ServingParts, settings::OperatorSettings};
 use crate::ui::{feed::OverviewFeed, server::UiServer};
 
 /// Maximum number of open connections. A browser opens up to six.

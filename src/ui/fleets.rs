@@ -2,13 +2,12 @@
 
 use std::cmp::Ordering;
 
-use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use maud::{Markup, html};
 use opamp_operator_api::{
     condition::{ConditionType, find},
     freeze::Freeze,
-    rollout::RolloutPhase,
+    rollout::{RolloutPace, RolloutPhase},
     selector::AttributeSelector,
 };
 use strum::IntoEnumIterator as _;
@@ -59,7 +58,7 @@ fn list(overview: &Overview, selected: Option<&FleetField>) -> Markup {
                     tr id=(field.key) aria-current=[selected.filter(|it| it.key == field.key).map(|_| "true")] {
                         td { a href=(target) { (field.key) } }
                         td.number { (number(field.cells.len())) }
-                        td { (state) (text) @if let Some(it) = Freeze::of(&field.fleet, Timestamp::now()) { "; " (it) } }
+                        td { (state) (text) @if let Some(it) = Freeze::of(&field.fleet, opamp_server::now().wall) { "; " (it) } }
                     }
                 }
                 @if !overview.unmatched.is_empty() { tr {
@@ -77,22 +76,29 @@ fn list(overview: &Overview, selected: Option<&FleetField>) -> Markup {
 
 /// Summarises a fleet in one line.
 fn headline(field @ FleetField { status, rollout, .. }: &FleetField) -> (CellState, String) {
-    let (update, step) = (status.update_revision.as_deref().unwrap_or_default(), rollout.step.replace('/', " of "));
+    let update = status.update_revision.as_deref().unwrap_or_default();
+    let step = format!("{} of {}", rollout.step, rollout.steps);
     let reason = find(&status.conditions, ConditionType::Ready).map_or("Progressing", |ready| &ready.reason);
     let count = |count: i64| usize::try_from(count).unwrap_or_default();
     match reason {
         "Completed" => health(field, update),
+        "Untried" => (CellState::Offline, format!("no agent has run {update} yet")),
+        "Paused" if rollout.phase == RolloutPhase::Progressing => {
+            (CellState::Applying, format!("paused with {} on {update}", agents(count(rollout.agents.given))))
+        }
         "AgentsUnknown" => (CellState::Unknown, format!("no news of {}", agents(field.count(CellState::Unknown)))),
         "RollingOut" => (CellState::Applying, format!("rolling out {update}, step {step}")),
         "AwaitingContinue" => (CellState::Applying, format!("{update} waits for continue, step {step}")),
         "RolledBack" | "RolloutAborted" if status.current_revision.is_some() => {
             // Before the first step, the operator counts failed templates, but sends nothing.
-            let affected = if rollout.step_number() == 0 { 0 } else { count(rollout.agents.given) };
+            let affected = if rollout.step == 0 { 0 } else { count(rollout.agents.given) };
             let spared = number(count(rollout.agents.affected).saturating_sub(affected));
             let text = format!("rolled back: {} affected, {spared} not reached by this attempt", agents(affected));
             (CellState::Failed, text)
         }
-        "Progressing" | "WaitingForAgents" | "Paused" | "Frozen" => (CellState::Applying, reason.into()),
+        "Progressing" | "WaitingForAgents" | "WaitingForOtherFleets" | "Paused" | "Frozen" => {
+            (CellState::Applying, reason.into())
+        }
         _ if find(&status.conditions, ConditionType::Stalled).is_some() => (CellState::Failed, reason.into()),
         _ => (CellState::Unhealthy, reason.into()),
     }
@@ -156,7 +162,7 @@ fn verbs(field: &FleetField) -> &'static [&'static str] {
 fn canvas(field: &FleetField) -> Markup {
     let cells: String = field.cells.iter().map(|cell| char::from(b'0' + cell.state as u8)).collect();
     html! {
-        @if field.rollout.phase != RolloutPhase::Completed && !field.rollout.at_once { (steps(field)) }
+        @if field.rollout.phase != RolloutPhase::Completed && field.rollout.pace != RolloutPace::AtOnce { (steps(field)) }
         div #field tabindex="0" role="application" data-cells=(cells) data-reached=(field.reached)
             aria-label="Agents in rollout order. Arrow keys select one, Enter opens it, t shows a table." { canvas {} }
     }
@@ -168,9 +174,9 @@ fn steps(FleetField { fleet, rollout, cells, reached, .. }: &FleetField) -> Mark
     let selected = |selector: &AttributeSelector| {
         cells.iter().filter(|cell| selector.matches(|key| cell.agent.attributes.get(key))).count()
     };
-    html! { ol #steps aria-label="Steps" { @for (position, step) in (1_usize..).zip(&fleet.spec.rollout.steps) {
+    html! { ol #steps aria-label="Steps" { @for (position, step) in (1_usize..).zip(fleet.spec.rollout.steps_at(rollout.pace).iter()) {
         @let estimate = step.selector.as_ref().map_or_else(|| step.size(affected) * cells.len() / affected, selected);
-        @let (end, state, text) = match (position.cmp(&rollout.step_number()), rollout.phase) {
+        @let (end, state, text) = match (position.cmp(&rollout.step), rollout.phase) {
             (Ordering::Less, _) => (estimate, CellState::New, "passed"),
             (Ordering::Equal, RolloutPhase::Progressing) => (*reached, CellState::Applying, "running"),
             (Ordering::Equal, _) => (estimate.max(*reached), CellState::Failed, "stopped"),
@@ -186,10 +192,15 @@ fn steps(FleetField { fleet, rollout, cells, reached, .. }: &FleetField) -> Mark
 
 fn failures(field: &FleetField) -> Markup {
     let (groups, failed) = (field.failures(), field.count(CellState::Failed));
-    let unnamed = usize::try_from(field.rollout.agents.failed).unwrap_or_default().saturating_sub(failed);
+    let counted = usize::try_from(field.rollout.agents.failed).unwrap_or_default();
+    let unnamed = counted.saturating_sub(failed);
+    let has_stopped = matches!(field.rollout.phase, RolloutPhase::Halted | RolloutPhase::RolledBack);
+    let later = if has_stopped { failed.saturating_sub(counted) } else { 0 };
     html! { @if failed > 0 {
         section #failures aria-labelledby="why" {
-            h2 #why { "Why " (number(failed)) " failed" }
+            h2 #why { "Why " (number(failed)) " failed" @if later > 0 {
+                ": " (number(counted)) " before the rollout stopped, " (number(later)) " afterwards"
+            } }
             table { @for ([error, outcome], cells) in groups.iter().take(GROUPS) { tr {
                 td.number { (CellState::Failed) (number(cells.len())) " ×" }
                 td.error { (error) }

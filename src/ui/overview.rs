@@ -11,8 +11,9 @@ use opamp_operator_api::{
 };
 use opamp_operator_core::{
     agent_facts::AgentFacts,
+    fleets::fleet::RevisionReferences,
     rollout::{
-        order::{Bucket, Threshold},
+        order::{AgentOrder, Bucket, Threshold},
         progress::OfferProgress,
     },
 };
@@ -113,17 +114,21 @@ pub(super) struct FleetField {
 
 impl FleetField {
     fn new(fleet: &Arc<AgentFleet>, mut members: Vec<Arc<AgentFacts>>) -> Self {
-        let (status, uid) = (fleet.status.clone().unwrap_or_default(), fleet.metadata.uid.as_deref());
+        let status = fleet.status.clone().unwrap_or_default();
         let rollout = status.rollout.clone().unwrap_or_default();
+        let order = AgentOrder::of(&rollout);
         let position = |agent: &Arc<AgentFacts>| {
-            Bucket::of(&agent.uid, uid.unwrap_or_default(), status.update_revision.as_deref().unwrap_or_default())
-                .canaries_first(rollout.selector.as_ref(), |key| agent.attributes.get(key))
+            let bucket = Bucket::of(&agent.uid, status.update_revision.as_deref().unwrap_or_default());
+            order.position(&agent.uid, bucket, |key| agent.attributes.get(key))
         };
+        let is_stopped = RevisionReferences::of(fleet).is_stopped();
         members.sort_by_cached_key(position);
         let reached = members.partition_point(|agent| Threshold::of(&rollout).includes(position(agent)));
         let examples: Vec<_> = status.failures.iter().map(|it| (InstanceUid::from_name(&it.agent), it)).collect();
         let cells = members.into_iter().enumerate().map(|(index, agent)| {
-            let offered = if index < reached { &status.update_revision } else { &status.current_revision };
+            let has_current = agent.revision.as_ref().map(|it| &*it.hash) == status.current_revision.as_deref();
+            let gets_update = index < reached && !(is_stopped && has_current);
+            let offered = if gets_update { &status.update_revision } else { &status.current_revision };
             let goal = if *offered == status.update_revision { CellState::New } else { CellState::Old };
             let state = deviation(&agent, offered.as_deref()).unwrap_or(goal);
             let mut cell = AgentCell::new(Arc::clone(&agent), state);

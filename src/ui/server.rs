@@ -16,7 +16,6 @@ use axum::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use http::{HeaderMap, StatusCode, header::CONTENT_TYPE, request::Parts};
-use http_body_util::BodyExt as _;
 use kube::{Api, Client};
 use maud::html;
 use opamp_operator_api::agent::Agent;

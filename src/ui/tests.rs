@@ -40,7 +40,7 @@ const NEW: &str = "77aa0e1944";
 const START: &str = "2026-11-29T12:00:00Z";
 
 fn fleet(phase: &str, threshold: &str) -> AgentFleet {
-    let rollout = json!({"phase": phase, "threshold": threshold, "epoch": 2, "step": "2/4", "startedAt": START});
+    let rollout = json!({"phase": phase, "internal": {"threshold": threshold, "epoch": 2}, "step": 2, "steps": 4, "startedAt": START});
     let fleet = json!({"metadata": {"name": "edge", "namespace": "shop", "uid": "edge-uid"},
         "spec": {"selector": {"matchAttributes": {"os.type": "linux"}}, "enrollment": {"methods": ["EnrollmentToken"]}},
         "status": {"currentRevision": OLD, "updateRevision": NEW, "rollout": rollout}});
@@ -120,10 +120,10 @@ fn state_compares_what_an_agent_reports_with_what_it_is_offered() {
 fn line_separates_the_agents_that_are_offered_the_update() {
     let overview = overview(fleet("Progressing", "0x8000000000000000"), (0..200).map(applied));
     let field = &overview.fleets[0];
-    let revisions = RevisionReferences::of(Some(&field.status));
+    let revisions = RevisionReferences::of(&fleet("Progressing", "0x8000000000000000"));
     assert!((70..130).contains(&field.reached));
     for (index, cell) in field.cells.iter().enumerate() {
-        let offered = revisions.for_agent(&cell.agent.uid, |_| None, "edge-uid", String::clone).unwrap();
+        let offered = revisions.for_agent(&cell.agent.uid, |_| None, String::clone).unwrap();
         assert_eq!(offered == NEW, index < field.reached);
     }
 }

@@ -235,7 +235,7 @@ change_reaches_them() {
   show "$KUBECTL" patch fleet edge -n telemetry --type=merge \
     -p '{"spec":{"rollout":{"steps":[{"agents":1,"soak":"10s"},{"agents":"50%"},{"agents":"100%"}]}}}'
   k get remoteconfig base -o json | sed 's/timeout: 5s/timeout: 10s/' | k replace -f - > /dev/null
-  expect "the first step has begun" 15 field_is fleet/edge '{.status.rollout.step}' 1/3
+  expect "the first step has begun" 15 field_is fleet/edge '{.status.rollout.step}' 1
   show "$KUBECTL" get fleets -n telemetry
   ask_agents '{"do":"wait","for":{"applied":"*","running":"timeout: 10s"},"count":20,"timeout":"60s"}' > /dev/null ||
     fail "the change did not reach every agent in 60 s"

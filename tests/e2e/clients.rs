@@ -24,7 +24,7 @@ async fn python_and_node_clients_apply_json_configuration() {
             remote_config(&config).typed_file("settings.json", "application/json", r#"{"sampling": 1}"#).build(),
             fleet(service).offering(&[&config]).build(),
         ]);
-        scenario.condition((Kind::Fleet, service), ("Ready", "True", "Completed"), SOON).await;
+        scenario.fleet_is_ready(service, SOON).await;
         let mut client = RealClient::start(language, &operator.http(), service);
         client.event("connected", A_POLL).await;
         let applied = client.event("applied", A_POLL).await;

@@ -19,7 +19,7 @@ async fn collector_set_up_as_in_the_readme_applies_the_sample_configuration() {
     let scenario = Scenario::begin("readme").await;
     let operator = scenario.operator().await;
     scenario.apply_samples();
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), REPORTED).await;
+    scenario.fleet_is_ready("edge", REPORTED).await;
     let supervisor = Supervisor::start(&scenario.folder, operator.listen, None).await;
 
     let report = supervisor.report_after("", REPORTED).await;
@@ -117,7 +117,7 @@ async fn agent_shows(scenario: &Scenario, report: &Report) {
 }
 
 async fn wait_until_ready(scenario: &Scenario) {
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready("edge", SOON).await;
     scenario.condition((Kind::RemoteConfig, "exporter"), ("Ready", "True", "Valid"), SOON).await;
 }
 

@@ -66,7 +66,7 @@ async fn invalid_http_message_gets_a_bad_request_error_response() {
     let scenario = Scenario::begin("bad-bodies").await;
     let operator = scenario.operator().await;
     scenario.apply(&[fleet("edge").build()]);
-    scenario.condition((crate::harness::Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready("edge", SOON).await;
     let report = full_report(&new_uid(), "edge").encode_to_vec();
     let short_uid = AgentToServer { instance_uid: Bytes::from_static(&[7; 15]), ..AgentToServer::default() };
     for (case, body) in [

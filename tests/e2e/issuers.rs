@@ -118,7 +118,7 @@ async fn fleet_is_not_ready_until_cert_manager_is_installed() {
 
     let _cert_manager = cert_manager(&scenario).await;
     swarm.all(Reached::certified(), TOLD_WITHIN + SOON).await;
-    scenario.condition(fleet, ("Ready", "True", "Completed"), TOLD_WITHIN).await;
+    scenario.fleet_is_ready(fleet.1, TOLD_WITHIN).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,7 +127,7 @@ async fn fleet_is_not_ready_until_its_client_ca_secret_is_valid() {
     let operator = scenario.tls_replica("replica-0", &[]).await;
     apply_fleet(&scenario, &operator.websocket(), "Automatic", &json!({"duration": "1h", "renewBefore": "20m"}));
     let fleet = (Kind::Fleet, "edge");
-    scenario.condition(fleet, ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready(fleet.1, SOON).await;
     let named = json!({"spec": {"enrollment": {"clientCAs": [{"secretRef": {"name": "corporate"}}]}}});
     scenario.patch(Kind::Fleet, "edge", named).await;
     let ready = ("Ready", "False", "ClientCaNotUsable");
@@ -144,7 +144,7 @@ async fn fleet_is_not_ready_until_its_client_ca_secret_is_valid() {
     })
     .await;
     scenario.apply_secret("corporate", "ca.crt", Forge::foreign("corporate CA").certificate());
-    scenario.condition(fleet, ("Ready", "True", "Completed"), TOLD_WITHIN).await;
+    scenario.fleet_is_ready(fleet.1, TOLD_WITHIN).await;
 }
 
 /// The message of an agent that asks for a certificate.
@@ -195,6 +195,8 @@ async fn rejects_csrs_with_foreign_names_before_asking_cert_manager() {
     let open = json!({"spec": {"enrollment": {"methods": ["Anonymous"]}}});
     scenario.patch(Kind::Fleet, "edge", open).await;
     fleet_is_served(&operator).await;
+    // Otherwise the first revision arrives in place of an answer.
+    scenario.fleet_is_ready("edge", SOON).await;
 
     let uid = new_uid();
     let mut socket = Socket::connect(operator.listen).await.expect("it connects");

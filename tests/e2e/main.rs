@@ -30,6 +30,7 @@ mod remote_configs;
 mod renewals;
 mod replicas;
 mod restarts;
+mod restores;
 mod returns;
 mod revocations;
 mod rollouts;

@@ -26,7 +26,7 @@ async fn agents_stay_connected_during_an_api_server_outage_and_status_catches_up
     swarm.all(Reached::running("v1"), SOON).await;
     scenario.fleet_counts("edge", &[("healthy", 50), ("upToDate", 50)], SOON).await;
     // A replica that is cut off offers only a completed revision to further agents.
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready("edge", SOON).await;
 
     scenario.cluster.stop(Component::ApiServer);
     let (ill, back) = ((0..20).collect::<Vec<_>>(), (0..5).collect::<Vec<_>>());

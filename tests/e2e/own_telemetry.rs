@@ -39,7 +39,7 @@ async fn offer(scenario: &Scenario, spec: &Value) {
         remote_config("pipeline").file("pipeline.yaml", PIPELINE).build(),
         edge,
     ]);
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), LIMIT).await;
+    scenario.fleet_is_ready("edge", LIMIT).await;
 }
 
 /// Waits until the status of an agent has the expected property.
@@ -85,7 +85,7 @@ async fn supervisor_follows_settings_and_restarts_beside_a_read_only_collector()
     let _read_only = read_only_collector(first.listen);
     status_shows(&scenario, &uid, "the offered endpoint", |it| it["connection"]["replica"] == "replica-1").await;
     receiver.wait_for(&["/v1/logs", TOKEN, &uid, "Everything is ready"]).await;
-    scenario.condition((Kind::Agent, READ_ONLY_UID), ("ConfigApplied", "Unknown", "Unsupported"), LIMIT).await;
+    scenario.condition((Kind::Agent, READ_ONLY_UID), ("ConfigApplied", "False", "Unsupported"), LIMIT).await;
 
     receiver.requests.lock().clear();
     let restart = json!({"spec": {"restart": {"requestedAt": Timestamp::now().to_string()}}});
@@ -98,8 +98,8 @@ async fn supervisor_follows_settings_and_restarts_beside_a_read_only_collector()
     // A collector exports its metrics once a minute, and when it stops.
     receiver.wait_for(&["/v1/metrics", TOKEN, &uid, "otelcol_process_uptime"]).await;
     receiver.wait_for(&["/v1/logs", "Everything is ready"]).await;
-    for uid in [uid.as_str(), READ_ONLY_UID] {
-        scenario.condition((Kind::Agent, uid), ("Ready", "True", "AsDesired"), LIMIT).await;
+    for (uid, status, reason) in [(uid.as_str(), "True", "AsDesired"), (READ_ONLY_UID, "False", "Unsupported")] {
+        scenario.condition((Kind::Agent, uid), ("Ready", status, reason), LIMIT).await;
         status_shows(&scenario, uid, "the effective configuration", |it| it["effectiveConfig"].is_object()).await;
     }
 }

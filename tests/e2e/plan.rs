@@ -115,7 +115,7 @@ async fn predicts_the_revision_its_receivers_and_its_first_step() {
     let (operator, plugin) = (scenario.operator().await, Plugin(&scenario, &scenario.namespace));
     let strategy = json!({"maxFailures": "100%", "steps": [{"agents": 3, "soak": "Manual"}, {"agents": "100%"}]});
     scenario.apply(&[base("none"), fleet("edge").offering(&["base"]).rolling_out(strategy).build()]);
-    scenario.condition(EDGE, ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready(EDGE.1, SOON).await;
     let swarms = [(7, "0", "debug,kafka"), (2, "0", "debug"), (4, "1", "debug")].map(|(count, ring, exporters)| {
         let agents = agents(count, "edge").seed(&count.to_string()).attribute("ring", ring);
         agents.with("-exporters", exporters).start(&operator.websocket())

@@ -140,7 +140,7 @@ async fn controls_a_rollout() {
     edge["spec"]["rollout"] =
         json!({"steps": [{"agents": 1, "soak": "Manual"}, {"agents": 2, "soak": "Manual"}, {"agents": "100%"}]});
     scenario.apply(&[base("info"), edge]);
-    plugin.prints("rollout status edge --timeout 1m", 0, "Completed").await;
+    plugin.prints("rollout status edge --timeout 1m", 0, "Untried").await;
     let swarm = agents(3, "edge").start(&operator.websocket());
     scenario.fleet_counts("edge", &[("upToDate", 3)], SOON).await;
 

@@ -74,14 +74,14 @@ async fn applying_identical_yaml_again_causes_no_writes() {
     let swarm = agents(3, "edge").start(&operator.websocket());
     swarm.all(Reached::running("v1"), SOON).await;
     scenario.fleet_counts("edge", &[("upToDate", 3)], SOON).await;
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready("edge", SOON).await;
     operator.settles(Duration::from_secs(60)).await;
     let before = scenario.get(Kind::Fleet, "edge").await.expect("the fleet is there");
 
     scenario.apply(&objects);
     // A real change of another kind passes through the same path, so what was to come has come when it is there.
     scenario.apply(&[fleet("other").build()]);
-    scenario.condition((Kind::Fleet, "other"), ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready("other", SOON).await;
     let after = scenario.get(Kind::Fleet, "edge").await.expect("the fleet is there");
     assert_eq!(before["metadata"]["resourceVersion"], after["metadata"]["resourceVersion"]);
     assert_eq!(swarm.summary().await.offers, 3);
@@ -110,7 +110,7 @@ async fn failed_config_is_counted_and_offered_again_only_on_request() {
         remote_config("base").file("collector.yaml", &collector_config("unwelcome")).build(),
         fleet("edge").offering(&["base"]).build(),
     ]);
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), 2 * SOON).await;
+    scenario.fleet_is_ready("edge", 2 * SOON).await;
     let swarm = agents(2, "edge").with("-refuse", "unwelcome").with("-heartbeat", "1s");
     let swarm = swarm.start(&operator.websocket());
     swarm.all(Reached::failed(), SOON).await;

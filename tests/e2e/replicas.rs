@@ -108,7 +108,7 @@ async fn partition_between_replicas_makes_agents_unknown_and_stops_the_rollout_u
     offer(&scenario, "v1");
     let steps = json!({"steps": [{"agents": "100%", "soak": "20s"}]});
     scenario.apply(&[fleet("edge").offering(&["base"]).rolling_out(steps).build()]);
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready("edge", SOON).await;
     let mut follower = scenario.replica("replica-1", &[]).await;
     let swarm = agents(10, "edge").start(&follower.websocket());
     scenario.fleet_counts("edge", &[("upToDate", 10)], SOON).await;
@@ -143,7 +143,7 @@ async fn agents_without_an_object_take_part_in_a_rollout_and_get_one_when_they_h
     offer(&scenario, "v1");
     let steps = json!({"steps": [{"agents": "50%", "soak": "Manual"}, {"agents": "100%"}]});
     scenario.apply(&[fleet("edge").offering(&["base"]).rolling_out(steps).build()]);
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready("edge", SOON).await;
     let follower = scenario.replica("replica-1", &["--max-agents=2"]).await;
     let swarm = agents(20, "edge").start(&follower.websocket());
     scenario.fleet_counts("edge", &[("matched", 20), ("upToDate", 20), ("withoutObject", 18)], SOON).await;
@@ -168,7 +168,7 @@ async fn leader_that_stops_during_a_rollout_tells_the_next_one_of_its_agents() {
     // Only the canary gets an object from the reserve when it disconnects.
     let steps = json!({"steps": [{"agents": 1, "soak": "1h"}, {"agents": "100%"}]});
     scenario.apply(&[fleet("edge").offering(&["base"]).rolling_out(steps).build()]);
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready("edge", SOON).await;
     let _follower = scenario.replica("replica-1", &["--max-agents=1"]).await;
     let swarm = agents(10, "edge").start(&leader.websocket());
     scenario.fleet_counts("edge", &[("upToDate", 10), ("withoutObject", 9)], SOON).await;

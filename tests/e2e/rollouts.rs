@@ -20,12 +20,12 @@ use crate::{
 const MINUTE: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-fn offer(scenario: &Scenario, body: &str) {
+pub fn offer(scenario: &Scenario, body: &str) {
     scenario.apply(&[remote_config("base").file("base.yaml", body).build()]);
 }
 
 /// Waits until `Ready` of all fleets has this reason. Returns its message in the first fleet.
-async fn reason(scenario: &Scenario, reason: &str) -> String {
+pub async fn reason(scenario: &Scenario, reason: &str) -> String {
     wait_for(&format!("all fleets are {reason}"), TIMEOUT, async || {
         let fleets = scenario.list(Kind::Fleet).await;
         let other = fleets.iter().find(|fleet| Condition::of(fleet, "Ready").reason != reason);
@@ -52,7 +52,7 @@ async fn bad_change_reaches_one_of_five_collectors_and_is_rolled_back() {
     let edge = fleet("edge").selecting("service.name", "otelcol-contrib").offering(&["pipeline", "base"]);
     offer(&scenario, "exporters: {debug: {verbosity: basic}}");
     scenario.apply(&[pipeline_to("debug"), edge.rolling_out(steps).build()]);
-    reason(&scenario, "Completed").await;
+    reason(&scenario, "Untried").await;
     let mut supervisors = vec![Supervisor::start(&scenario.folder, operator.listen, None).await];
     let first = supervisors[0].report_after("", MINUTE).await;
     for number in 1..5 {
@@ -64,7 +64,7 @@ async fn bad_change_reaches_one_of_five_collectors_and_is_rolled_back() {
     let began = Instant::now();
     offer(&scenario, "exporters: {debug: {verbosty: normal}}");
     let message = reason(&scenario, "RolledBack").await;
-    assert!(message.contains("failed on 1 of 1 agents") && message.contains("verbosty"), "{message}");
+    assert!(message.contains("1 of 1 that got it") && message[..150].contains("verbosty"), "{message}");
     scenario.fleet_counts("edge", &[("upToDate", 5), ("healthy", 5), ("failed", 1)], MINUTE).await;
     println!("five collectors: rolled back after {:.1?}: {message}", began.elapsed());
     assert!(began.elapsed() < MINUTE);
@@ -87,7 +87,7 @@ async fn change_that_fails_on_half_of_2000_agents_reaches_only_the_first_step() 
     let steps = json!({"steps": [{"agents": "4%", "soak": "30s"}, {"agents": "100%"}]});
     offer(&scenario, "version: good");
     scenario.apply(&[fleet("edge").offering(&["base"]).rolling_out(steps).build()]);
-    reason(&scenario, "Completed").await;
+    reason(&scenario, "Untried").await;
     let swarms = [("bad", 0), ("bad", 1), ("nothing", 0), ("nothing", 1)].map(|(refused, replica)| {
         let swarm = agents(500, "edge").seed(&format!("{refused}-{replica}")).with("-refuse", refused);
         swarm.with("-start-rate", "100").start(&replicas[replica].websocket())
@@ -136,11 +136,16 @@ async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_e
     let names: Vec<_> = (0..20).map(|number| format!("run-{number}")).collect();
     let steps = ["60%", "80%", "100%"].map(|agents| json!({"agents": agents, "soak": "10s"}));
     let run = |name: &String| {
-        fleet(name).selecting("run", name).offering(&["base"]).rolling_out(json!({"steps": steps})).build()
+        fleet(name).selecting("run", name).offering(&[name]).rolling_out(json!({"steps": steps})).build()
+    };
+    // Of fleets that share a RemoteConfig, only five would begin.
+    let offer = |scenario: &Scenario, body| {
+        scenario
+            .apply(&names.iter().map(|name| remote_config(name).file("base.yaml", body).build()).collect::<Vec<_>>());
     };
     offer(&scenario, "version: first");
     scenario.apply(&names.iter().map(run).collect::<Vec<_>>());
-    reason(&scenario, "Completed").await;
+    reason(&scenario, "Untried").await;
     replicas.push(scenario.replica("replica-1", &flags).await);
     let swarms = ["bad", "nothing"].map(|refused| {
         let swarm = agents(1_000, "edge").seed(refused).with("-refuse", refused).attribute("run", &names.join("|"));
@@ -149,7 +154,7 @@ async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_e
     join_all(names.iter().map(|name| scenario.fleet_counts(name, &[("upToDate", 100)], TIMEOUT))).await;
 
     offer(&scenario, "version: bad");
-    kill_leader_at("1/3", &scenario, &mut replicas).await;
+    kill_leader_at(1, &scenario, &mut replicas).await;
     reason(&scenario, "RolledBack").await;
     join_all(names.iter().map(|name| scenario.fleet_counts(name, &[("upToDate", 100)], TIMEOUT))).await;
     // An agent of the step gets the update, and then the previous revision. A quick rollback spares some of them.
@@ -158,7 +163,7 @@ async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_e
 
     offer(&scenario, "version: second");
     reason(&scenario, "RollingOut").await;
-    for step in ["1/3", "2/3", "3/3"] {
+    for step in 1..=3 {
         kill_leader_at(step, &scenario, &mut replicas).await;
     }
     reason(&scenario, "Completed").await;
@@ -167,7 +172,7 @@ async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_e
 }
 
 /// Kills the leader as soon as a fleet is at this step, and starts the replica again.
-async fn kill_leader_at(step: &str, scenario: &Scenario, replicas: &mut Vec<Operator>) {
+async fn kill_leader_at(step: usize, scenario: &Scenario, replicas: &mut Vec<Operator>) {
     wait_for(&format!("a fleet is at step {step}"), TIMEOUT, async || {
         let fleets = scenario.list(Kind::Fleet).await;
         let is_reached = fleets.iter().any(|fleet| fleet["status"]["rollout"]["step"] == step);
@@ -186,7 +191,7 @@ async fn rollout_waits_if_all_agents_are_offline_and_completes_if_30_percent_are
     let steps = json!({"steps": [{"agents": 1, "soak": "Manual"}, {"agents": "50%"}, {"agents": "100%"}]});
     offer(&scenario, "version: first");
     scenario.apply(&[fleet("edge").offering(&["base"]).rolling_out(steps).build()]);
-    reason(&scenario, "Completed").await;
+    reason(&scenario, "Untried").await;
     let (swarm, all) =
         (agents(10, "edge").with("-refuse", "bad").start(&operator.websocket()), (0..10).collect::<Vec<_>>());
     scenario.fleet_counts("edge", &[("upToDate", 10)], MINUTE).await;

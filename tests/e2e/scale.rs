@@ -19,7 +19,7 @@ async fn settled(scenario: &Scenario, operator: &Operator) -> Swarm {
     let swarm = swarm.start(&operator.websocket());
     swarm.all(Reached::running("version one"), TIMEOUT).await;
     scenario.fleet_counts("edge", &[("matched", COUNT), ("upToDate", COUNT)], TIMEOUT).await;
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), TIMEOUT).await;
+    scenario.fleet_is_ready("edge", TIMEOUT).await;
     scenario.condition((Kind::RemoteConfig, "base"), ("Ready", "True", "Valid"), TIMEOUT).await;
     operator.settles(TIMEOUT).await;
     swarm

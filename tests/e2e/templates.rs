@@ -37,7 +37,7 @@ async fn template_error_of_one_agent_does_not_affect_other_agents() {
     racked.all(Reached::running("rack: any"), SOON).await;
     lost.all(Reached::running("rack: any"), SOON).await;
 
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    scenario.fleet_is_ready("edge", SOON).await;
     let body = "rack: {{ agent.attributes[\"rack\"] }}";
     scenario.apply(&[remote_config("base").templated().file("rack.yaml", body).build()]);
     racked.all(Reached::running("rack: r"), SOON).await;

@@ -68,7 +68,7 @@ async fn create_fleet(scenario: &Scenario, first_step: Value) {
     edge["spec"]["remoteConfigs"][1]["selector"] = json!({"matchAttributes": {"os.type": "windows"}});
     offer(scenario, "good");
     scenario.apply(&[remote_config("windows").file("windows.yaml", "events: all").build(), edge]);
-    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), LIMIT).await;
+    scenario.fleet_is_ready("edge", LIMIT).await;
 }
 
 fn hosts(first: usize, count: usize) -> Agents {

@@ -263,6 +263,20 @@ impl Scenario {
         .await
     }
 
+    /// Waits until a fleet is ready, whether or not an agent has run its revision.
+    pub async fn fleet_is_ready(&self, name: &str, limit: Duration) {
+        wait_for(&format!("fleet {name} is ready"), limit, || async move {
+            let fleet = self.get(Kind::Fleet, name).await.ok_or("no such fleet")?;
+            let is_current = fleet["status"]["observedGeneration"] == fleet["metadata"]["generation"];
+            if is_current && Condition::of(&fleet, "Ready").status == "True" {
+                Ok(())
+            } else {
+                Err(fleet["status"].to_string())
+            }
+        })
+        .await;
+    }
+
     /// Waits until there are `count` Agents and each has applied its offer, which has one of these hashes.
     pub async fn agents_applied(&self, count: usize, hashes: &[&str], limit: Duration) {
         wait_for(&format!("{count} Agents say that they applied {hashes:?}"), limit, async || {

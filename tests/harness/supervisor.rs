@@ -96,6 +96,8 @@ impl Supervisor {
         })
         .await;
         let mut configuration = readme_configuration().replace("127.0.0.1:4320", &operator.to_string());
+        // The supervisor waits this long before it reports any success, and the collector of the tests starts quickly.
+        configuration = configuration.replace("config_apply_timeout: 20s", "config_apply_timeout: 5s");
         for name in capabilities {
             configuration = configuration.replace("\ncapabilities:\n", &format!("\ncapabilities:\n  {name}: true\n"));
         }

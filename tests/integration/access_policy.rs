@@ -137,6 +137,9 @@ async fn only_users_with_the_approve_verb_can_change_agent_access() {
         assert_refused("escape a revocation", cluster.patch(EDITOR, 30, removal));
         assert_refused("escape by deletion", cluster.delete(EDITOR, 30));
         cluster.patch(APPROVER, 30, removal).expect("an approver may remove the label");
+        let identity = r#"{"metadata": {"labels": {"opamp.dev/identity": "another"}}}"#;
+        assert_refused("move an approval to another identity", cluster.patch(EDITOR, 30, identity));
+        cluster.patch(OPERATOR, 30, identity).expect("the operator records the identity");
         cluster.patch_status(EDITOR, 30, r#"{"status": {"fleet": "edge"}}"#).expect("another field");
     }
 }

@@ -15,7 +15,7 @@ groups:
     annotations:
       summary: No replica is the leader, so edits and certificate renewals have no effect.
   - alert: OpampRolloutStopped
-    expr: max by (namespace, fleet) (opamp_operator_fleet_ready{job="opamp-operator",reason=~"RolloutHalted|RolledBack|AgentsFailed"}) == 0
+    expr: max by (namespace, fleet) (opamp_operator_fleet_ready{job="opamp-operator",reason=~"RolloutHalted|RolledBack|AgentsFailed|FailedInOtherFleets"}) == 0
     for: 1m
     labels: {severity: warning}
     annotations:

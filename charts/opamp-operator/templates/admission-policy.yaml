@@ -49,6 +49,13 @@ spec:
       variables.isOperator || variables.mayApprove
     reason: Forbidden
     message: only holders of the verb approve on agents.opamp.dev may set, change or remove the label opamp.dev/predecessor, or delete an Agent that has it
+  # After a restore without status, the label says for which identity the approval is.
+  - expression: >-
+      request.operation != 'UPDATE' ||
+      object.metadata.?labels[?'opamp.dev/identity'].orValue('') == oldObject.metadata.?labels[?'opamp.dev/identity'].orValue('') ||
+      variables.isOperator || variables.mayApprove
+    reason: Forbidden
+    message: only holders of the verb approve on agents.opamp.dev may set, change or remove the label opamp.dev/identity
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -8,11 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use kube::ResourceExt as _;
 use opamp::{InstanceUid, messages::ServerToAgent, offers::OfferHash};
-use opamp_operator_api::{
-    agent::Agent,
-    agent_fleet::{AgentFleet, RevisionOutcome},
-    remote_config::ConfigFormat,
-};
+use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet, remote_config::ConfigFormat};
 use opamp_operator_core::{
     fleets::LoadedRevision,
     revisions::{
@@ -20,6 +16,7 @@ use opamp_operator_core::{
         revision_secret::revision_secret_name,
         secret_redactor::REDACTED,
     },
+    rollout::history,
 };
 use prost::Message as _;
 use similar::TextDiff;
@@ -88,9 +85,7 @@ pub(crate) fn short(hash: &str) -> &str {
 
 /// Returns the last revision that was completed before the current one.
 pub(crate) fn previous_revision(fleet: &AgentFleet) -> Option<&str> {
-    let status = fleet.status.as_ref()?;
-    let completed = status.revisions.iter().filter(|record| record.outcome == RevisionOutcome::Completed);
-    completed.map(|record| short(&record.hash)).find(|hash| Some(*hash) != status.current_revision.as_deref())
+    Some(short(&history::previous(fleet.status.as_ref()?)?.hash))
 }
 
 /// Checks that the fleet keeps a revision, and returns its name.
@@ -106,7 +101,7 @@ pub(crate) fn kept_revision<'a>(hash: &'a str, fleet: &AgentFleet) -> Result<&'a
 }
 
 pub(crate) async fn load(hash: &str, fleet: &AgentFleet, cluster: &Cluster<'_>) -> Result<Revision> {
-    let name = revision_secret_name(&fleet.uid().unwrap_or_default(), kept_revision(hash, fleet)?);
+    let name = revision_secret_name(&fleet.name_any(), kept_revision(hash, fleet)?);
     let secret = get(&cluster.beside(fleet), &name).await?;
     let (found, revision) = Revision::from_secret(&secret).with_context(|| format!("cannot use Secret {name}"))?;
     ensure!(found.short() == short(hash), "Secret {name} contains another revision");

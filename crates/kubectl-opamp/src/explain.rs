@@ -10,6 +10,7 @@ use opamp_operator_api::{
     agent_fleet::AgentFleet,
     condition::{self, ConditionType},
     reasons::AgentReason,
+    rollout::RolloutPhase,
 };
 
 use crate::{
@@ -58,6 +59,7 @@ pub(crate) fn render(agent: &Agent, fleets: &[AgentFleet]) -> Page {
         }
     }
     add_conditions(&mut page, &status);
+    page.field("Failed", last_failure(agent, &status, own).unwrap_or_default());
     page.field("Next", next_step(agent, &status).unwrap_or_default());
     page
 }
@@ -97,6 +99,24 @@ fn add_conditions(page: &mut Page, status: &AgentStatus) {
     for component in status.health.iter().flat_map(|health| &health.unhealthy_components) {
         page.field("Unhealthy", format!("{}: {}", component.path, component.last_error));
     }
+}
+
+/// Returns the last failure of an agent. After a rollback, its conditions no longer show it.
+fn last_failure(agent: &Agent, status: &AgentStatus, fleet: Option<&AgentFleet>) -> Option<String> {
+    if let Some(fleet) = fleet
+        && let Some(fleet_status) = &fleet.status
+        && let Some(failure) = fleet_status.failures.iter().find(|failure| failure.agent == agent.name_any())
+    {
+        let revision = fleet_status.with_commit(fleet_status.update_revision.as_deref().unwrap_or_default());
+        let message = &failure.message;
+        return Some(match fleet.rollout_phase() {
+            RolloutPhase::RolledBack => format!("{message} (with revision {revision}, which was rolled back)"),
+            RolloutPhase::Halted => format!("{message} (with revision {revision}, whose rollout is halted)"),
+            RolloutPhase::Progressing | RolloutPhase::Completed => message.clone(),
+        });
+    }
+    let failed = status.remote_config.as_ref()?.failed.as_ref()?;
+    Some(format!("{} (a configuration offered earlier, at {})", failed.error, failed.at.0))
 }
 
 fn next_step(agent: &Agent, status: &AgentStatus) -> Option<String> {

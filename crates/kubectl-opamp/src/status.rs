@@ -102,9 +102,16 @@ impl<'a> FleetSummary<'a> {
         let reason = FleetReason::ALL.iter().find(|reason| reason.declaration().name == found.reason);
         let run = |verb| format!("kubectl opamp rollout {verb} {}", as_arguments(fleet));
         let (health, remedy) = match reason {
-            Some(FleetReason::Completed) => (FleetHealth::Ready, String::new()),
+            Some(FleetReason::Completed | FleetReason::Untried) => (FleetHealth::Ready, String::new()),
             Some(FleetReason::Progressing | FleetReason::RollingOut) => (FleetHealth::InProgress, String::new()),
             Some(FleetReason::WaitingForAgents) => (FleetHealth::InProgress, format!("Wait, or: {}", run("promote"))),
+            Some(FleetReason::WaitingForOtherFleets) => {
+                (FleetHealth::InProgress, format!("Wait, or: {}", run("continue")))
+            }
+            Some(FleetReason::FailedInOtherFleets) => {
+                (FleetHealth::Faulty, format!("Correct the edit, or: {}", run("continue")))
+            }
+            Some(FleetReason::SecretWaiting) => (FleetHealth::Faulty, run("rotate")),
             Some(unknown @ FleetReason::AgentsUnknown) => {
                 (FleetHealth::InProgress, unknown.declaration().remedy.into())
             }
@@ -119,15 +126,32 @@ impl<'a> FleetSummary<'a> {
             Some(other) => (FleetHealth::Faulty, other.declaration().remedy.into()),
             None => (FleetHealth::Faulty, String::new()),
         };
-        // The operator's last sentence is the same remedy for plain kubectl.
-        let parts = found.message.rsplit_once(". ").filter(|(_, last)| last.contains("--overwrite"));
-        let mut message = parts.map_or(&*found.message, |(first, _)| first).to_owned();
+        // The operator's sentences with a command are the same remedies for plain kubectl.
+        let mut sentences: Vec<_> = found.message.split(". ").collect();
+        sentences.retain(|sentence| !sentence.contains("--overwrite"));
+        let mut message = sentences.join(". ");
         // The error of the first agent has its own line.
-        if let Some(failure) = status.and_then(|status| status.failures.first()).filter(|it| !it.message.is_empty()) {
-            message = message.replacen(&format!(": {}", failure.message), "", 1);
+        if let Some(failure) = status.and_then(|status| status.failures.first())
+            && let Some(rest) =
+                message.strip_prefix(&format!("{}; ", failure.message.trim_end_matches(['.', ' ', '\n'])))
+        {
+            message = rest.into();
         }
         Self { health, reason: &found.reason, message, remedy }
     }
+}
+
+/// Returns how to roll out the Secrets that wait, unless that is the remedy for the fleet's state anyway.
+pub(crate) fn rotation_notice(fleet: &AgentFleet) -> Option<String> {
+    let names = &fleet.status.as_ref()?.waiting_secrets;
+    if names.is_empty() || FleetSummary::of(fleet).reason == FleetReason::SecretWaiting.declaration().name {
+        return None;
+    }
+    Some(format!(
+        "To roll out only the new values of {}: kubectl opamp rollout rotate {}",
+        names.join(", "),
+        as_arguments(fleet)
+    ))
 }
 
 pub(crate) fn render(fleets: &Listing<AgentFleet>, unmatched: &Listing<Agent>) -> Page {
@@ -170,7 +194,9 @@ fn details(fleet: &AgentFleet) -> Vec<String> {
     let (summary, status) = (FleetSummary::of(fleet), fleet.status.clone().unwrap_or_default());
     let mut lines: Vec<_> = failures(&status).map(|failure| format!("Failed: {failure}")).collect();
     lines.extend(status.warnings.iter().map(|warning| format!("Warning: {warning}")));
-    if summary.health != FleetHealth::Ready || Freeze::of(fleet, Timestamp::now()).is_some() {
+    lines.extend(rotation_notice(fleet));
+    let is_untried = summary.reason == FleetReason::Untried.declaration().name;
+    if summary.health != FleetHealth::Ready || is_untried || Freeze::of(fleet, Timestamp::now()).is_some() {
         lines.insert(0, summary.message);
     }
     if !summary.remedy.is_empty() {

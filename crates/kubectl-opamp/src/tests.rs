@@ -83,11 +83,12 @@ fn status_shows_the_problem_and_the_next_step() {
 fn status_shows_an_error_and_its_remedy_only_once() {
     let mut fleet = fleet("RolledBack");
     let status = fleet.status.as_mut().unwrap();
-    status.conditions[0].message = "failed (a: no port). Retry: kubectl annotate --overwrite opamp.dev/rollout".into();
+    status.conditions[0].message =
+        "no port; it failed on a. Retry: kubectl annotate --overwrite opamp.dev/rollout".into();
     status.failures = from_value(json!([{"agent": "a", "reason": "ConfigFailed", "message": "no port"}])).unwrap();
     assert_contains(
         &status::render(&whole([fleet]), &whole([])),
-        &["  failed (a)\n  Failed: a: no port\n", "rollout retry edge"],
+        &["  it failed on a\n  Failed: a: no port\n", "rollout retry edge"],
     );
 }
 
@@ -102,6 +103,16 @@ fn explain_names_the_requirement_that_an_agent_does_not_meet() {
         "kubectl opamp diff agent",
     ];
     assert_contains(&explain::render(&agent(), &[other, fleet("Completed")]), &expected);
+}
+
+#[test]
+fn explain_shows_the_failure_that_an_agent_has_recovered_from() {
+    let mut fleet = fleet("RolledBack");
+    let failure = json!({"agent": UID, "reason": "ConfigFailed", "message": "no port"});
+    let status = json!({"updateRevision": "77aa0e1944", "rollout": {"phase": "RolledBack"}, "failures": [failure]});
+    fleet.status = Some(from_value(status).unwrap());
+    let expected = "no port (with revision 77aa0e1944, which was rolled back)";
+    assert_contains(&explain::render(&agent(), &[fleet]), &[expected]);
 }
 
 #[test]

@@ -46,8 +46,12 @@ use crate::{
         description = "The revision to which members are updated."
     ),
     printcolumn(
-        name = "Step", type_ = "string", json_path = ".status.rollout.step",
-        description = "The step of the rollout, and the number of steps."
+        name = "Step", type_ = "integer", json_path = ".status.rollout.step",
+        description = "The step of the rollout."
+    ),
+    printcolumn(
+        name = "Of", type_ = "integer", json_path = ".status.rollout.steps",
+        description = "The number of steps."
     ),
     printcolumn(
         name = "Agents", type_ = "integer", json_path = ".status.agents.matched",
@@ -56,6 +60,10 @@ use crate::{
     printcolumn(
         name = "Connected", type_ = "integer", json_path = ".status.agents.connected",
         description = "Members that are connected."
+    ),
+    printcolumn(
+        name = "Healthy", type_ = "integer", json_path = ".status.agents.healthy",
+        description = "Connected members that report that they are healthy."
     ),
     printcolumn(
         name = "Up-To-Date", type_ = "integer", json_path = ".status.agents.upToDate",
@@ -84,7 +92,8 @@ pub struct AgentFleetSpec {
     pub selector: AttributeSelector,
     /// Decides which fleet an agent joins if several select it. Fleets in the
     /// namespace of the Agent come first. Then the highest priority wins, then
-    /// the oldest fleet, then the first by namespace and name.
+    /// the oldest fleet by `status.firstCreatedAt`, then the first by namespace
+    /// and name.
     /// From -1000000 to 1000000. Default: `0`.
     #[serde(default)]
     #[schemars(range(min = -1_000_000, max = 1_000_000))]
@@ -129,8 +138,9 @@ pub struct AgentFleetSpec {
         .message("revision: must be the first 10 hex digits of a hash in status.revisions"))]
     pub revision: Option<String>,
     /// The number of previous revisions to keep, in addition to those that
-    /// members currently get. Each revision is a Secret owned by the fleet.
-    /// Revisions that were never completed are deleted first.
+    /// members currently get, and the last good one. Each revision is a Secret.
+    /// Revisions that were never completed are deleted first. The operator
+    /// keeps the Secrets of a deleted fleet for a week.
     /// From 0 to 100. Default: `10`.
     #[serde(default = "default_revision_history_limit")]
     #[schemars(range(min = 0, max = 100))]
@@ -267,6 +277,10 @@ pub struct AgentFleetStatus {
     #[serde(default = "unobserved_generation")]
     #[schemars(range(min = -1))]
     pub observed_generation: i64,
+    /// When a fleet with this name was first created. A fleet that is restored,
+    /// or created again within a week, keeps this time and its history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_created_at: Option<Time>,
     /// The last revision whose rollout was completed: the first 10 hex digits
     /// of its hash. Absent until there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -289,6 +303,13 @@ pub struct AgentFleetStatus {
     #[schemars(length(max = 20))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub failures: Vec<AgentFailure>,
+    /// The Secrets with a new value that a pin, a freeze, a pause or a failed
+    /// edit keeps from the members, at most 8. The message of `Ready` has the
+    /// command that rolls out only these values.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8), inner(length(max = 253)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub waiting_secrets: Vec<String>,
     /// Possible mistakes in the offered revision, at most 8: a pipeline uses a
     /// component that no file of the fleet defines. Members still get the
     /// revision, because a local file of the agent may define the component.
@@ -300,7 +321,7 @@ pub struct AgentFleetStatus {
     pub warnings: Vec<String>,
     /// The revisions that are kept, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 103))]
+    #[schemars(length(max = 104))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub revisions: Vec<RevisionRecord>,
     /// `Ready` is always present; `Reconciling` and `Stalled` only while they
@@ -420,11 +441,12 @@ pub struct RevisionRecord {
     ///
     /// Possible values:
     /// - `Progressing`: its rollout has not ended yet.
-    /// - `Completed`: it became the current revision.
+    /// - `Completed`: it became the current revision, and an agent has run it.
+    /// - `Untried`: it became the current revision, but no agent has run it.
     /// - `Failed`: too many agents failed.
     /// - `Aborted`: a user aborted its rollout.
-    /// - `Superseded`: the content changed during its rollout, or a user
-    ///   returned from it to the previous revision.
+    /// - `Undone`: a user returned from it to an earlier revision.
+    /// - `Superseded`: the content changed during its rollout.
     pub outcome: RevisionOutcome,
 }
 
@@ -433,13 +455,17 @@ pub struct RevisionRecord {
 pub enum RevisionOutcome {
     /// The rollout has not ended yet.
     Progressing,
-    /// The revision became the current one.
+    /// The revision became the current one, and an agent has run it.
     Completed,
+    /// The revision became the current one, but no agent has run it.
+    Untried,
     /// Too many agents failed.
     Failed,
     /// A user aborted the rollout.
     Aborted,
-    /// The content changed during the rollout, or a user returned to the previous revision.
+    /// A user returned from the revision to an earlier one.
+    Undone,
+    /// The content changed during the rollout.
     // After a rollback of the operator, a value of the newer version must not make the fleet unreadable.
     #[serde(other)]
     Superseded,

@@ -20,7 +20,7 @@ use crate::{duration, enrollment::SecretReference, input_status::InputStatus, re
     status = "InputStatus",
     shortname = "conn",
     category = "opamp",
-    doc = "Where and how agents connect.\n\nConnectionSettings have no effect until an AgentFleet names them in\n`spec.connectionSettings`. They are part of the fleet's revision, but the\nvalues in Secrets and ConfigMaps that they refer to are not: a changed value\nis offered at once and never rolled back. An agent that cannot use the\noffered settings keeps its old connection and reports the error.",
+    doc = "Where and how agents connect.\n\nConnectionSettings have no effect until an AgentFleet names them in\n`spec.connectionSettings`. They are part of the fleet's revision, but the\nvalues in Secrets and ConfigMaps that they refer to are not: a changed value\nis offered at once and never rolled back. Only the headers of own telemetry\ntake the steps, because they restart a collector. An agent that cannot use\nthe offered settings keeps its old connection and reports the error.",
     printcolumn(
         name = "Ready",
         type_ = "string",

@@ -34,6 +34,9 @@ pub const FLEET_LABEL: &str = "opamp.dev/fleet";
 /// Label of an Agent with the instance UID of its predecessor: the agent that requested this instance UID for itself,
 /// or whose certificate first used it. Revoking the predecessor revokes this agent, too.
 pub const PREDECESSOR_LABEL: &str = "opamp.dev/predecessor";
+/// The label of an Agent with a digest of the identity that its approval is for. Unlike
+/// the status, it survives a backup.
+pub const IDENTITY_LABEL: &str = "opamp.dev/identity";
 /// Label of an Agent that exists beyond `--max-agents`, because its agent had a problem. Its value is `true`.
 pub const RESERVE_LABEL: &str = "opamp.dev/reserve";
 /// The field manager of all writes.

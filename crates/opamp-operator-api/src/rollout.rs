@@ -1,6 +1,6 @@
 //! The rollout of a fleet: its strategy in the spec, its progress in the status, and the commands of users.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{borrow::Cow, fmt, str::FromStr, time::Duration};
 
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::{apis::meta::v1::Time, util::intstr::IntOrString};
@@ -41,16 +41,17 @@ pub struct RolloutStrategy {
     /// How long an agent may apply the update, be unhealthy or be disconnected
     /// before it counts as failed. The format is hours, minutes and seconds,
     /// such as `1h30m`; at least `10s`. A step fails if it takes longer than
-    /// twice the sum of this time and its `soak`. Default: `10m`.
+    /// twice the sum of this time and its `soak`. Each percent of a package's
+    /// download starts both periods again. Default: `10m`.
     #[serde(default = "default_progress_deadline")]
     #[schemars(length(min = 2, max = 32))]
     #[x_kube(validation = Rule::new("self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') && duration(self) >= duration('10s')")
         .message("progressDeadline: must be at least 10s, in hours, minutes and seconds such as 1h30m"))]
     pub progress_deadline: String,
-    /// How many agents may fail: a number, or a percentage of the agents whose
-    /// offer changes. Each step tolerates its share of them, rounded down. If
-    /// more connected members refuse a completed revision, the fleet is
-    /// `Stalled, AgentsFailed`. Default: `2%`.
+    /// How many agents may fail: a number, or a percentage of the connected
+    /// agents whose offer changes. Each step tolerates its share of them,
+    /// rounded down. If more connected members refuse a completed revision, the
+    /// fleet is `Stalled, AgentsFailed`. Default: `2%`.
     #[serde(default = "default_max_failures")]
     #[schemars(extend("minimum" = 0, "maximum" = 1_000_000, "pattern" = "^(100|[1-9]?[0-9])%$"))]
     pub max_failures: IntOrString,
@@ -100,13 +101,22 @@ fn default_max_failures() -> IntOrString {
 }
 
 impl RolloutStrategy {
-    /// Returns the step with this number, counted from 1. Returns the last step if a user has shortened the list.
+    /// Returns the steps of an attempt with this pace.
     #[must_use]
-    pub fn step(&self, number: usize) -> Option<&RolloutStep> {
-        self.steps.iter().take(number).next_back()
+    pub fn steps_at(&self, pace: RolloutPace) -> Cow<'_, [RolloutStep]> {
+        /// The default soak of the first step. A return to known content must not take longer than that.
+        const MAX_QUICK_SOAK: Duration = Duration::from_secs(30);
+        let (RolloutPace::Quick, [first, .., last]) = (pace, self.steps.as_slice()) else {
+            return Cow::Borrowed(&self.steps);
+        };
+        let quick = |agents: Option<IntOrString>, like: &RolloutStep| {
+            let soak = like.soak_time().min(MAX_QUICK_SOAK);
+            RolloutStep { agents, selector: None, soak: (!soak.is_zero()).then(|| format!("{}s", soak.as_secs())) }
+        };
+        Cow::Owned(vec![quick(Some(IntOrString::Int(1)), first), quick(last.agents.clone(), last)])
     }
 
-    /// Returns how many of the `evaluated` agents may fail, if the change concerns `total` agents.
+    /// Returns how many of the `evaluated` agents may fail, if the rollout will evaluate `total` agents.
     #[must_use]
     pub fn tolerated_failures(&self, evaluated: i64, total: i64) -> i64 {
         match &self.max_failures {
@@ -190,62 +200,57 @@ pub enum FailurePolicy {
 }
 
 /// The progress of the update to the update revision.
-#[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, KubeSchema, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RolloutStatus {
     /// The state of the rollout.
     ///
     /// Possible values:
     /// - `Progressing`: members get the update revision step by step.
-    /// - `Halted`: too many agents have failed. All keep what they have.
+    /// - `Halted`: too many agents have failed. All keep what they have, and
+    ///   new members get the current revision.
     /// - `RolledBack`: too many agents have failed, or a user has aborted the
     ///   rollout. All are offered the current revision.
     /// - `Completed`: the update has become the current revision. The state
     ///   stays the same until the content changes, even if agents fail.
     pub phase: RolloutPhase,
-    /// The `epoch` at the start of this attempt. The commands in the annotation
-    /// `opamp.dev/rollout` refer to it. Absent after the content has returned
-    /// to the current revision.
-    #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(range(min = 0))]
-    pub attempt: i64,
-    /// Grows with every decision about the members' revisions, so that an older
-    /// decision never replaces a newer one.
-    #[schemars(range(min = 0))]
-    pub epoch: i64,
-    /// Which members are offered the update revision: `All`, or those whose
-    /// bucket is below this hexadecimal number. The bucket is a hash of the
-    /// agent and the revision.
-    #[schemars(length(max = 18))]
-    pub threshold: String,
-    /// The `threshold` that this step will reach. Present only while a step
-    /// that adds more than 10,000 agents has waves left.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 18))]
-    pub target_threshold: Option<String>,
-    /// The step and the number of steps, such as `2/4`. The step is 0 until
-    /// the first one begins.
+    /// Names this try to roll out the update revision: the revision, and a
+    /// number that no earlier attempt had. Each command in the annotation
+    /// `opamp.dev/rollout` contains it, and so affects no other attempt.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(length(max = 5))]
-    pub step: String,
-    /// True after a promotion or an undo: all members get the update at once,
-    /// and the operator does not roll it back by itself.
+    #[schemars(length(max = 32))]
+    pub attempt: String,
+    /// The number of the step, counted from 1. It is absent until the first
+    /// step begins.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub at_once: bool,
-    /// The selector that the first step had when the attempt started.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub selector: Option<AttributeSelector>,
+    #[schemars(with = "i32", range(min = 0, max = 16))]
+    pub step: usize,
+    /// The number of steps.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(with = "i32", range(min = 0, max = 16))]
+    pub steps: usize,
+    /// Which steps the attempt takes.
+    ///
+    /// Possible values:
+    /// - `Stepwise` (if absent): those in `spec.rollout.steps`.
+    /// - `Quick`: one agent, then all. The content has returned to the revision
+    ///   before the current one.
+    /// - `AtOnce`: none, and the operator does not roll it back by itself. A
+    ///   user has promoted the revision, or has undone the current one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pace: RolloutPace,
+    /// The instance UIDs of the agents in the first step, unless it has a
+    /// selector or more than 20 agents.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 22), inner(length(max = 36)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub canaries: Vec<String>,
     /// When the attempt started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Time>,
     /// When the step began, or its last wave.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step_started_at: Option<Time>,
-    /// Identifies the last leader that has counted `agents` with news of all of
-    /// them: the time of its election. If another leader finds fewer agents in
-    /// the step, they are `lost`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub leader_since: Option<Time>,
     /// The number of failed agents that a user has accepted with `continue` or
     /// `promote`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -255,6 +260,68 @@ pub struct RolloutStatus {
     /// is `Progressing`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub agents: RolloutCounts,
+    /// What the leader tells the other replicas, and the next leader. Do not
+    /// depend on it; any version of the operator may change it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub internal: RolloutProtocol,
+}
+
+/// The part of a rollout's status that only the operator reads.
+#[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct RolloutProtocol {
+    /// Grows with every decision about the rollout, so that an older decision
+    /// never replaces a newer one.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub epoch: i64,
+    /// The `epoch` at the start of this attempt. It is 0 after the content has
+    /// returned to the current revision.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub attempt_epoch: i64,
+    /// Which members are offered the update revision: `All`, or those whose
+    /// position is below this hexadecimal number. The canaries have position 0;
+    /// that of any other agent is a hash of the agent and the revision.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(length(max = 18))]
+    pub threshold: String,
+    /// The `threshold` that this step will reach. Present only while a step
+    /// that adds more than 10,000 agents has waves left.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 18))]
+    pub target_threshold: Option<String>,
+    /// The selector that the first step had when the attempt started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub selector: Option<AttributeSelector>,
+    /// How many agents the first step has got because its own proved nothing.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub substitutes: i32,
+    /// What has started the attempt.
+    ///
+    /// Possible values:
+    /// - `Edit` (if absent): a change of the content.
+    /// - `Retry`: that command. The attempt does not wait for other fleets.
+    /// - `Rotate`: that command. The update is the previous revision with new
+    ///   values of its Secrets, and so does not come from the spec.
+    #[serde(skip_serializing_if = "is_default")]
+    pub trigger: RolloutTrigger,
+    /// The pinned or failed revision that the spec asked for when this rotation
+    /// began. No attempt for it starts by itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 10))]
+    pub set_aside: Option<String>,
+    /// The object whose edit has failed in another fleet while this one waited.
+    /// The first step then waits until the edit succeeds somewhere.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 300))]
+    pub failed_elsewhere: Option<String>,
+    /// Identifies the last leader that has counted `agents` with news of all of
+    /// them: the time of its election. If another leader finds fewer agents in
+    /// the step, they are `lost`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leader_since: Option<Time>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -262,11 +329,39 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl RolloutStatus {
-    /// Returns the number of the step, or 0 before the first one.
+    /// Returns the command with this verb for this attempt.
     #[must_use]
-    pub fn step_number(&self) -> usize {
-        self.step.split_once('/').and_then(|(number, _)| number.parse().ok()).unwrap_or_default()
+    pub fn command(&self, verb: RolloutVerb) -> RolloutCommand {
+        RolloutCommand { verb, attempt: self.attempt.clone() }
     }
+}
+
+/// Which steps an attempt takes.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+pub enum RolloutPace {
+    /// One agent, then all.
+    Quick,
+    /// All agents at once, without a rollback.
+    AtOnce,
+    /// The steps of the spec.
+    // After a rollback of the operator, a value of the newer version must not make the fleet unreadable.
+    #[default]
+    #[serde(other)]
+    Stepwise,
+}
+
+/// What has started an attempt.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+pub enum RolloutTrigger {
+    /// The command `retry`.
+    Retry,
+    /// The command `rotate`.
+    Rotate,
+    /// A change of the content.
+    // After a rollback of the operator, a value of the newer version must not make the fleet unreadable.
+    #[default]
+    #[serde(other)]
+    Edit,
 }
 
 /// The state of a rollout.
@@ -291,7 +386,6 @@ pub enum RolloutPhase {
 pub struct RolloutCounts {
     /// Members whose offer differs between the two revisions.
     #[schemars(range(min = 0))]
-    #[serde(rename = "concerned")]
     pub affected: i64,
     /// Those of them that are offered the update and are evaluated: the sum of
     /// `succeeded`, `pending` and `failed`.
@@ -303,6 +397,11 @@ pub struct RolloutCounts {
     /// Agents whose result is not known yet.
     #[schemars(range(min = 0))]
     pub pending: i64,
+    /// Those of the pending agents that run the update without a problem, and
+    /// only wait for the end of the `soak`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub soaking: i64,
     /// Agents on which the update has failed.
     #[schemars(range(min = 0))]
     pub failed: i64,
@@ -314,13 +413,14 @@ pub struct RolloutCounts {
     pub lost: i64,
 }
 
-/// A user's command, such as `retry-14` or `continue-14.2`. It names its attempt, so it can stay on the fleet.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+/// A user's command, such as `retry-77aa0e1944-14` or `continue-77aa0e1944-14.2`. It names its revision and attempt,
+/// so it can stay on the fleet, in Git and in backups.
+#[derive(Clone, Debug, Eq, PartialEq)]
 pub struct RolloutCommand {
     /// What the user wants.
     pub verb: RolloutVerb,
     /// The `status.rollout.attempt` to which the command applies.
-    pub attempt: i64,
+    pub attempt: String,
 }
 
 /// What a user wants a rollout to do.
@@ -334,20 +434,15 @@ pub enum RolloutVerb {
     Abort,
     /// Start again at the first step.
     Retry,
-}
-
-impl RolloutVerb {
-    /// Returns whether the command begins a new attempt if the rollout is in this phase.
-    #[must_use]
-    pub fn starts_attempt(self, phase: RolloutPhase) -> bool {
-        self == Self::Retry || self == Self::Promote && phase == RolloutPhase::RolledBack
-    }
+    /// Roll out the Secrets in `status.waitingSecrets` with the content of the current revision.
+    Rotate,
 }
 
 /// Error returned when a text is not a [`RolloutCommand`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error(
-    "annotation {ROLLOUT_ANNOTATION} must be continue-ATTEMPT.STEP, promote-ATTEMPT, abort-ATTEMPT or retry-ATTEMPT"
+    "annotation {ROLLOUT_ANNOTATION} has no effect: it must be continue-ATTEMPT.STEP, promote-ATTEMPT, abort-ATTEMPT, \
+     retry-ATTEMPT or rotate-ATTEMPT, where ATTEMPT is status.rollout.attempt"
 )]
 pub struct InvalidRolloutCommand;
 
@@ -363,20 +458,26 @@ impl FromStr for RolloutCommand {
             Some(("promote", attempt)) => (RolloutVerb::Promote, attempt),
             Some(("abort", attempt)) => (RolloutVerb::Abort, attempt),
             Some(("retry", attempt)) => (RolloutVerb::Retry, attempt),
+            Some(("rotate", attempt)) => (RolloutVerb::Rotate, attempt),
             Some(_) | None => return Err(InvalidRolloutCommand),
         };
-        Ok(Self { verb, attempt: attempt.parse().map_err(|_| InvalidRolloutCommand)? })
+        let (revision, number) = attempt.split_once('-').ok_or(InvalidRolloutCommand)?;
+        if revision.is_empty() || number.parse::<u64>().is_err() {
+            return Err(InvalidRolloutCommand);
+        }
+        Ok(Self { verb, attempt: attempt.into() })
     }
 }
 
 impl fmt::Display for RolloutCommand {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let attempt = self.attempt;
+        let attempt = &self.attempt;
         match self.verb {
             RolloutVerb::Continue(step) => write!(formatter, "continue-{attempt}.{step}"),
             RolloutVerb::Promote => write!(formatter, "promote-{attempt}"),
             RolloutVerb::Abort => write!(formatter, "abort-{attempt}"),
             RolloutVerb::Retry => write!(formatter, "retry-{attempt}"),
+            RolloutVerb::Rotate => write!(formatter, "rotate-{attempt}"),
         }
     }
 }
@@ -395,8 +496,8 @@ pub struct AssignedRevision {
     #[serde(rename = "fleetUID")]
     #[schemars(length(max = 64))]
     pub fleet_uid: String,
-    /// The `status.rollout.epoch` of the fleet when it assigned the revision.
-    /// A new attempt assigns the same revision again.
+    /// The `status.rollout.internal.epoch` of the fleet when it assigned the
+    /// revision. A new attempt assigns the same revision again.
     #[schemars(range(min = 0))]
     pub epoch: i64,
     /// When the fleet assigned the revision. A requested restart and the release
@@ -408,13 +509,20 @@ pub struct AssignedRevision {
     /// not happened after `since`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disturbed_at: Option<Time>,
-    /// True if the agent was unhealthy before it got the revision. The rollout
-    /// then ignores its health.
+    /// How the agent did with the last good revision before it got this one.
+    ///
+    /// Possible values:
+    /// - `Healthy`: it was not unhealthy with it, or never ran one.
+    /// - `Unhealthy`: it was unhealthy, so a rollout ignores its health.
+    /// - `Recovering`: it was healthy, but comes from another revision, which
+    ///   may be the reason why it is unhealthy now.
+    ///
+    /// Default: `Healthy`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub was_unhealthy: bool,
-    /// How often `health.startedAt` has changed since the agent applied the
-    /// revision. After 10 minutes without a restart, the next one counts as the
-    /// first. In a rollout, an agent with two restarts has failed.
+    pub baseline: HealthBaseline,
+    /// How often the agent has restarted since it applied the revision. After
+    /// 10 minutes without a restart, the next one counts as the first. In a
+    /// rollout, an agent with two restarts has failed.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub restarts: i32,
@@ -427,23 +535,52 @@ pub struct AssignedRevision {
     pub restarted_at: Option<Time>,
 }
 
+/// How an agent did with the last good revision.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+pub enum HealthBaseline {
+    /// It was unhealthy.
+    Unhealthy,
+    /// It was healthy, but another revision may have made it unhealthy since.
+    Recovering,
+    /// It was not unhealthy.
+    #[default]
+    #[serde(other)]
+    Healthy,
+}
+
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
-    fn rollout_commands_name_their_attempt() {
+    fn rollout_commands_name_their_revision_and_attempt() {
         for (text, verb) in [
-            ("continue-14.2", RolloutVerb::Continue(2)),
-            ("promote-14", RolloutVerb::Promote),
-            ("abort-14", RolloutVerb::Abort),
-            ("retry-14", RolloutVerb::Retry),
+            ("continue-77aa0e1944-14.2", RolloutVerb::Continue(2)),
+            ("promote-77aa0e1944-14", RolloutVerb::Promote),
+            ("abort-77aa0e1944-14", RolloutVerb::Abort),
+            ("retry-77aa0e1944-14", RolloutVerb::Retry),
+            ("rotate-77aa0e1944-14", RolloutVerb::Rotate),
         ] {
-            let command = RolloutCommand { verb, attempt: 14 };
-            assert_eq!((text.parse(), command.to_string()), (Ok(command), text.to_owned()));
+            let command = RolloutCommand { verb, attempt: "77aa0e1944-14".into() };
+            assert_eq!((command.to_string(), text.parse()), (text.to_owned(), Ok(command)));
         }
-        for text in ["", "retry", "retry-", "continue-14", "continue-14.x", "abort-14.2", "undo-14"] {
+        for text in ["", "retry", "retry-", "promote-3", "retry--3", "continue-77-14", "abort-77-14.2", "undo-77-14"] {
             assert_eq!(text.parse::<RolloutCommand>(), Err(InvalidRolloutCommand), "{text}");
+        }
+    }
+
+    #[test]
+    fn quick_pace_tries_one_agent_for_at_most_30_seconds() {
+        let all = json!({"agents": "100%"});
+        for (steps, expected) in [
+            (json!([{"agents": "50%", "soak": "1h"}, all]), json!([{"agents": 1, "soak": "30s"}, all])),
+            (json!([{"selector": {}, "soak": "Manual"}, {"agents": 9}, all]), json!([{"agents": 1}, all])),
+            (json!([all]), json!([all])),
+        ] {
+            let strategy: RolloutStrategy = serde_json::from_value(json!({"steps": steps})).unwrap();
+            assert_eq!(json!(strategy.steps_at(RolloutPace::Quick)), expected);
         }
     }
 

@@ -32,6 +32,8 @@ pub fn fleet(namespace: &str, name: &str) -> FleetEntry {
         uid: format!("uid-of-{namespace}-{name}"),
         priority: 0,
         created: Timestamp::UNIX_EPOCH,
+        is_age_known: true,
+        last_good: None,
         selector: AttributeSelector::default(),
         enrollment: Enrollment { methods: Some(vec![EnrollmentMethod::Anonymous]), ..Enrollment::default() },
         effective_config: EffectiveConfigDetail::Hash,

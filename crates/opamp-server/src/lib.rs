@@ -2,7 +2,7 @@
 
 mod accept;
 mod agents;
-mod clock;
+pub mod clock;
 mod connection;
 mod connection_limiter;
 mod drain;

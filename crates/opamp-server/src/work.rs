@@ -4,18 +4,15 @@
 //! ten thousand turns for each turn of another client. In a [`FairQueue`], the tasks of a client wait behind each other
 //! instead. A client that is alone still works without pauses.
 
-use std::{
-    collections::HashMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::HashMap, panic::resume_unwind, sync::Arc, time::Duration};
 
 use opamp::shares::ShareKey;
 use parking_lot::Mutex;
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     sync::{OwnedSemaphorePermit, Semaphore},
-    task::{block_in_place, yield_now},
+    task::{block_in_place, spawn_blocking, yield_now},
+    time::Instant,
 };
 
 /// Parsing more bytes than this can take more than a few milliseconds.
@@ -32,8 +29,20 @@ pub fn without_stalling<R>(bytes: usize, work: impl FnOnce() -> R) -> R {
 /// Calls `work`, while another thread takes over the other tasks of this one. The caller must limit the number of such
 /// threads, for example with a [`Turn`].
 pub fn off_runtime<R>(work: impl FnOnce() -> R) -> R {
-    let has_workers = Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if has_workers { block_in_place(work) } else { work() }
+    if has_workers() { block_in_place(work) } else { work() }
+}
+
+/// Calls `work` on a thread of its own, so that the calling task can wait for other things, too. The caller must limit
+/// the number of such threads. A runtime with one thread does the work itself, so that tests are deterministic.
+pub async fn in_background<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
+    if !has_workers() {
+        return work();
+    }
+    spawn_blocking(work).await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)))
+}
+
+fn has_workers() -> bool {
+    Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread)
 }
 
 /// How many turns may run at the same time.

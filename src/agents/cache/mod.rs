@@ -9,7 +9,6 @@ mod lineage;
 use std::{collections::HashMap, sync::Arc};
 
 use futures::StreamExt as _;
-use jiff::Timestamp;
 use kube::{Resource, runtime::watcher::Event};
 use opamp::{
     InstanceUid,
@@ -116,7 +115,7 @@ impl AgentCache {
         let changes = state.apply(part, event);
         // Keep the lock, so that a reader sees either a revoked object or its deletion.
         for agent in changes.iter().filter_map(AgentChange::lost_revocation) {
-            self.deleted_revoked_agents().record_deletion(agent, Timestamp::now());
+            self.deleted_revoked_agents().record_deletion(agent, opamp_server::now().wall);
         }
         let is_synced = state.agents.is_complete();
         drop(state);

@@ -26,6 +26,16 @@ pub struct RequestedCommands<'a> {
 }
 
 impl RequestedCommands<'_> {
+    /// Records a restart as granted if it was due before the object was created. Such an object was restored without
+    /// its status, and the agent has probably had that restart. No replica sends it, because none has this incarnation.
+    pub fn skip_restored(&self, status: &mut AgentStatus, created: Timestamp) {
+        let Some(request) = &self.spec.restart else { return };
+        if due_at(self.uid, Some(request), status.commands.restart.as_ref()).is_some_and(|due| due < created) {
+            let requested_at = request.requested_at.clone();
+            status.commands.restart = Some(GrantedCommand { requested_at, incarnation: "restored".into() });
+        }
+    }
+
     /// Grants a restart that is due, in a status that this replica owns.
     pub fn grant(&self, status: &mut AgentStatus) {
         let Some(request) = &self.spec.restart else { return };

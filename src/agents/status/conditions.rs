@@ -172,7 +172,16 @@ fn config_applied(view: &AgentView, record: &AgentRecord) -> (AgentReason, Strin
         return (AgentReason::NotAccepted, NOT_ACCEPTED.into());
     }
     if !record.capabilities.has(Capability::AcceptsRemoteConfig) {
-        return (AgentReason::Unsupported, "the agent does not accept remote configuration".into());
+        return match offer {
+            FleetOfferView::Offer { remote_config: None, .. } | FleetOfferView::NoRevision => {
+                (AgentReason::NothingToApply, String::new())
+            }
+            FleetOfferView::Offer { .. } | FleetOfferView::NotRendered { .. } => {
+                let message =
+                    format!("the agent does not accept remote configuration, but fleet {name} has files for it");
+                (AgentReason::Unsupported, message)
+            }
+        };
     }
     match offer {
         FleetOfferView::NoRevision => {
@@ -183,8 +192,8 @@ fn config_applied(view: &AgentView, record: &AgentRecord) -> (AgentReason, Strin
         FleetOfferView::Offer { remote_config: Some(offered), .. } => {
             let (reason, message) = offer_result(record, offered.as_bytes());
             // The agent may have got the configuration before the operator began to withhold it.
-            let is_unanswered = matches!(reason, AgentReason::Pending | AgentReason::ReportUnsupported);
-            if is_unanswered
+            // If it has applied it, only a contradiction in its effective configuration is such an obstacle.
+            if matches!(reason, AgentReason::Pending | AgentReason::ReportUnsupported | AgentReason::Applied)
                 && let OfferConditionView::Known(withheld, why) = &view.prerequisites[OfferKind::RemoteConfig]
             {
                 return (*withheld, why.clone());

@@ -1,10 +1,11 @@
 //! Messages and length limits that several parts of the status of an Agent share.
 
-use opamp::{InstanceUid, text::shorten};
+use opamp::InstanceUid;
 use opamp_operator_api::{
     condition::DesiredCondition,
     reasons::{AgentReason, agent_ready},
 };
+use opamp_operator_core::agent_facts::gist::gist;
 
 /// The maximum length of the message of `Ready` in bytes. It repeats the message of another condition; the limit is the
 /// length of the longest command, [`approval_command`].
@@ -39,7 +40,7 @@ pub fn approval_command(namespace: &str, uid: &InstanceUid) -> String {
 #[must_use]
 pub fn conditions(found: Vec<(AgentReason, String)>) -> Vec<DesiredCondition> {
     let mut ready = agent_ready(&found);
-    ready.message = shorten(&ready.message, READY_LIMIT);
+    ready.message = gist(&ready.message, READY_LIMIT);
     let mut conditions = vec![ready];
     for (reason, message) in found {
         conditions.push(reason.condition_with(message));

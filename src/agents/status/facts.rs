@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use jiff::Timestamp;
 use opamp::{
     messages::AgentCapabilities as Capability,
-    offers::{OfferKind, PerKind},
+    offers::{OfferKind, PerKind, packages::PackageReports},
     reports::AgentRecord,
     text::shorten,
 };
@@ -15,7 +15,7 @@ use opamp_operator_api::{
     reasons::AgentReason,
 };
 use opamp_operator_core::{
-    agent_facts::{AgentFacts, ConditionFacts, FailedConfig, SessionFacts, SettingsFacts},
+    agent_facts::{AgentFacts, ConditionFacts, FailedConfig, SessionFacts, SettingsFacts, gist::gist},
     agent_summary::Acceptance,
     rollout::{
         offer_kinds::{prerequisites, result_rules},
@@ -68,6 +68,7 @@ pub fn facts(view: &AgentView, context: FactsContext<'_>) -> Option<AgentFacts> 
         session: Some(session(view, context)),
         connected: follow(ConditionType::Connected, previous.and_then(|previous| previous.connected)),
         healthy: follow(ConditionType::Healthy, previous.and_then(|previous| previous.healthy)),
+        health_error: health_error(&reasons),
         config_applied: follow(ConditionType::ConfigApplied, previous.and_then(|previous| previous.config_applied)),
         prerequisites: PerKind::from_fn(|kind| reason_of(result_rules(kind).prerequisite?)),
         progress: OfferProgress::combine(&OfferResults {
@@ -80,7 +81,7 @@ pub fn facts(view: &AgentView, context: FactsContext<'_>) -> Option<AgentFacts> 
         attributes,
         capabilities: record.capabilities,
         settings: settings_facts(view, settings.as_ref(), previous).map(Box::new),
-        failed: failed.map(|it| Box::new(FailedConfig { error: shorten(&it.error, FAILURE_LIMIT).into(), at: it.at })),
+        failed: failed.map(|it| Box::new(FailedConfig { error: gist(&it.error, FAILURE_LIMIT).into(), at: it.at })),
         pod: pod(view, previous),
     };
     if let LivenessView::Disconnected { since, .. } = connection.liveness
@@ -89,9 +90,20 @@ pub fn facts(view: &AgentView, context: FactsContext<'_>) -> Option<AgentFacts> 
         connected.since = since;
     }
     if let Some(offered) = view.fleet().and_then(|fleet| fleet.offer.revision()) {
-        next.revision = Some(offered.follow(previous, &next, now));
+        let mut revision = offered.follow(previous, &next, now);
+        if reason_of(ConditionType::PackagesInstalled) == Some(AgentReason::Downloading) {
+            revision
+                .record_download(record.details.packages.as_deref().map_or(0, PackageReports::downloaded_percent), now);
+        }
+        next.revision = Some(revision);
     }
     Some(next)
+}
+
+fn health_error(reasons: &[(AgentReason, String)]) -> Option<Box<str>> {
+    let (_, error) =
+        reasons.iter().find(|(reason, error)| *reason == AgentReason::ReportedUnhealthy && !error.is_empty())?;
+    Some(shorten(error, FAILURE_LIMIT).into())
 }
 
 fn known_reason(previous: &AgentFacts, condition: ConditionType) -> Option<(AgentReason, String)> {
@@ -99,9 +111,10 @@ fn known_reason(previous: &AgentFacts, condition: ConditionType) -> Option<(Agen
         Some((kind, _)) => previous.prerequisites[kind]?,
         None => previous.healthy?.reason.filter(|reason| reason.condition() == condition)?,
     };
-    // The facts keep only the message of a refusal, and only that is needed again.
+    // The facts keep only the messages of a refusal and of bad health, and only these are needed again.
     let message = match &previous.progress {
         OfferProgress::Refused(refusal) if *refusal.reason == *reason.declaration().name => &refusal.message,
+        _ if reason == AgentReason::ReportedUnhealthy => previous.health_error.as_deref().unwrap_or_default(),
         _ => "",
     };
     Some((reason, message.into()))

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use opamp_operator_api::{FLEET_LABEL, PREDECESSOR_LABEL};
+use opamp_operator_api::{FLEET_LABEL, IDENTITY_LABEL, PREDECESSOR_LABEL};
+use opamp_operator_core::agent_summary::identity_digest;
 
 use super::view::AgentView;
 
@@ -31,6 +32,9 @@ pub fn labels(view: &AgentView) -> Labels {
             let value = description.get(attribute).filter(|value| is_legal(value));
             labels.insert(label, value.map(ToOwned::to_owned));
         }
+    }
+    if view.needs_approval {
+        labels.insert(IDENTITY_LABEL, Some(identity_digest(&view.connection.identity)));
     }
     if let Some(predecessor) = view.predecessor {
         labels.insert(PREDECESSOR_LABEL, Some(predecessor.to_string()));

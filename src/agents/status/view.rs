@@ -41,6 +41,8 @@ pub struct AgentView {
     pub prerequisites: PrerequisitesView,
     /// Whether the agent is admitted.
     pub acceptance: Acceptance,
+    /// Whether the agent's fleet admits only agents that a user has approved.
+    pub needs_approval: bool,
     /// The client certificate of the agent's connection, if this operator issued it to the agent.
     pub certificate: Option<CertificateStatus>,
     /// The connection settings that the fleet offers to the agent.
@@ -284,7 +286,13 @@ pub mod tests {
     }
 
     pub(in crate::agents) fn revision() -> OfferedRevision {
-        OfferedRevision { hash: "3f9a1c2b07".into(), fleet_uid: "fleet-uid".into(), rollout_epoch: 12, attempt: 0 }
+        OfferedRevision {
+            hash: "3f9a1c2b07".into(),
+            fleet_uid: "fleet-uid".into(),
+            rollout_epoch: 12,
+            attempt: 0,
+            last_good: None,
+        }
     }
 
     /// Returns a connected collector of fleet `edge` that has reported only its description and capabilities.
@@ -329,6 +337,7 @@ pub mod tests {
             reoffer_granted: None,
             facts: None,
             has_problem: false,
+            needs_approval: false,
         }
     }
 }

@@ -283,6 +283,13 @@ impl AgentWrite<'_> {
         status.max_delay = self.context.writer.max_delay.lock().map(|minutes| format!("{minutes}m"));
         let Some(spec) = &self.object.spec else { return json!(status) };
         let commands = RequestedCommands { uid: self.uid, spec, now: context.now };
+        let objects = self.context.cache.get(&self.uid);
+        let object = objects.iter().find(|object| *object.namespace == *view.namespace);
+        if previous.connection.is_none()
+            && let Some(created) = object.and_then(|object| object.created)
+        {
+            commands.skip_restored(&mut status, created);
+        }
         // The view may not show a denial yet. A denied agent would never get the command.
         if !matches!(spec.access, Some(Access::Denied | Access::Revoked)) {
             commands.grant(&mut status);

@@ -27,8 +27,7 @@ use opamp::{
     InstanceUid,
     heartbeat::Heartbeat,
     memory::Reservation,
-    offers::{CertificateRequests, Offer, OfferKind},
-    reports::AgentRecord,
+    offers::{CertificateRequests, Offer, OfferHash, OfferKind},
     session::{Channel, ConnectionId, Session},
     shares::ShareKey,
     time::Now,
@@ -329,6 +328,10 @@ impl AgentState {
         if let Some(prerequisites) = &self.prerequisites {
             prerequisites.apply_to(&mut offer);
         }
+        // This replica and the others would undo each other's offers with each poll.
+        if self.assignment.is_cut_off() && self.session.is_configured_elsewhere() {
+            offer.remote_config = None;
+        }
         let connection_settings = self.connection_settings.as_deref().and_then(AgentSettings::offer);
         Offer { connection_settings, certificate_requests, ..offer }
     }
@@ -398,20 +401,39 @@ impl AgentState {
     }
 }
 
-/// Returns what an agent with these facts has already got.
-pub fn received<'a>(facts: Option<&'a AgentFacts>, record: &AgentRecord, assignment: &AgentAssignment) -> Received<'a> {
-    let report = record.offers[OfferKind::RemoteConfig].report.as_ref();
-    let has_config = report.is_some_and(|report| !report.hash.is_empty());
+/// Returns what an agent with these facts and this object has already got.
+pub fn received<'a>(
+    facts: Option<&'a AgentFacts>,
+    object: Option<&'a AgentSummary>,
+    session: &Session,
+    assignment: &AgentAssignment,
+) -> Received<'a> {
+    let report = session.record().offers[OfferKind::RemoteConfig].report.as_ref();
     // Its facts come from its object, which may not show yet what another replica has offered.
-    if has_config && !assignment.has_revision() {
-        return Received::Unknown;
+    if !assignment.has_revision() {
+        let config = report.and_then(|report| report.hash.as_slice().try_into().ok()).map(OfferHash::from_digest);
+        let recorded = facts.or_else(|| Some(&object?.facts)).filter(|facts| has_answered(facts));
+        let recorded = recorded.and_then(|facts| Some(&*facts.revision.as_ref()?.hash));
+        return match config {
+            Some(config) if !assignment.lacks_update() => Received::Unknown { recorded, config },
+            Some(_) | None => recorded.map_or(Received::Nothing, Received::Delivered),
+        };
     }
     let Some(facts) = facts else { return Received::Nothing };
     let Some(revision) = &facts.revision else { return Received::Nothing };
-    let reason = facts.config_applied.and_then(|applied| applied.reason);
-    let is_unanswered = matches!(reason, Some(AgentReason::Pending | AgentReason::NoRevision));
-    if is_unanswered || facts.progress == OfferProgress::Unanswered {
-        return Received::Assigned(&revision.hash);
+    let offered = assignment.files().and_then(|files| files.offer_hash());
+    let has_files = offered.is_some() && offered == session.last_sent(OfferKind::RemoteConfig);
+    // An update of packages or settings has the same files as the revision before.
+    let was_sent = has_files && !facts.awaits_delivery();
+    if was_sent || has_answered(facts) {
+        Received::Delivered(&revision.hash)
+    } else {
+        Received::Assigned(&revision.hash)
     }
-    Received::Answered(&revision.hash)
+}
+
+/// Returns whether the agent has said anything about its revision.
+pub fn has_answered(facts: &AgentFacts) -> bool {
+    let is_waiting = matches!(facts.config_reason(), Some(AgentReason::Pending | AgentReason::NoRevision));
+    !is_waiting && facts.progress != OfferProgress::Unanswered
 }

@@ -6,7 +6,10 @@ use opamp::{
     offers::OfferKind,
     session::{Channel, Presence},
 };
-use opamp_operator_api::agent::{AgentTransport, CertificateStatus};
+use opamp_operator_api::{
+    agent::{AgentTransport, CertificateStatus},
+    enrollment::Approval,
+};
 use opamp_operator_core::agent_summary::Acceptance;
 
 use super::AgentState;
@@ -61,6 +64,7 @@ impl AgentState {
             assignment: placement.assignment,
             prerequisites: self.prerequisites_view(),
             acceptance: self.admission.acceptance(),
+            needs_approval: self.fleet().is_some_and(|fleet| fleet.enrollment.approval == Approval::Manual),
             certificate: self.certificate_in_use(),
             connection_settings: self.connection_settings_view(),
             assumed_connection_settings: self.session.delivered(OfferKind::ConnectionSettings),

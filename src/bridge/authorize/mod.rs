@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use opamp::InstanceUid;
 use opamp_operator_api::{agent::Access, enrollment::Approval, identity::Identity};
 use opamp_operator_core::{
-    agent_summary::{Acceptance, AccessDenial, AgentSummary},
+    agent_summary::{Acceptance, AccessDenial, AgentSummary, identity_digest},
     fleets::{EnrollingClient, FleetEntry, FleetSnapshot},
 };
 
@@ -99,12 +99,30 @@ impl AuthorizationRequest<'_> {
     /// Checks whether the client may use the instance UID.
     fn check_uid(&self) -> Result<(), UidConflict> {
         self.check_certificate_of_other_agent()?;
+        self.check_restored_approval()?;
         match InstanceUidHolder::of(self) {
             Some(holder) => self.check_against(&holder),
             None if self.is_own_certificate(&self.principal.identity) => Ok(()),
             None if self.has_valid_certificate() => Err(UidConflict::CertificateInUse),
             None => Ok(()),
         }
+    }
+
+    /// After a restore without status, only a label says whom a user has approved. An object in a namespace where the
+    /// client can join no fleet has no effect.
+    fn check_restored_approval(&self) -> Result<(), UidConflict> {
+        let identity = &self.principal.identity;
+        for object in self.objects {
+            let Some(approved) = &object.approved_identity else { continue };
+            // The backup may be older than the agent's certificate.
+            if **approved == identity_digest(identity) || self.is_own_certificate(identity) {
+                continue;
+            }
+            if self.fleets.admits_in(&object.namespace, self.principal.into()) {
+                return Err(UidConflict::OtherIdentity);
+            }
+        }
+        Ok(())
     }
 
     /// A certificate is valid only for the agent to which it was issued (CSR-10), with three exceptions.

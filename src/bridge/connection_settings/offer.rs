@@ -260,7 +260,8 @@ mod tests {
         let asked = |secrets| connection(RevisionCertificate::Issued, secrets);
         let mut token = connection(RevisionCertificate::None, SecretContent::Offered);
         let reference = SourceReference::secret("token", "header");
-        let header = RevisionHeader { name: "Authorization".into(), value: HeaderValue::Reference(reference) };
+        let header =
+            RevisionHeader { name: "Authorization".into(), value: HeaderValue::Reference(reference), copy: None };
         Arc::make_mut(&mut token.settings).opamp.as_mut().expect("settings").headers = vec![header];
         let missing = "ConnectionSettings edge: key header of Secret token is missing or invalid";
         let plain = "ConnectionSettings edge contains a private key, which cannot be sent because the operator serves \

@@ -42,9 +42,14 @@ impl OfferPrerequisites {
     /// Adds the prerequisites to an offer, and removes a configuration that must wait.
     pub fn apply_to(&self, offer: &mut Offer) {
         offer.packages.clone_from(&self.packages);
-        if self.view[OfferKind::RemoteConfig] != OfferConditionView::Nothing {
+        if self.view[OfferKind::RemoteConfig] != OfferConditionView::Nothing && !self.runs_other_files() {
             offer.remote_config = None;
         }
+    }
+
+    /// Returns whether the agent has reported the configuration as applied, but does not run it.
+    pub fn runs_other_files(&self) -> bool {
+        matches!(self.view[OfferKind::RemoteConfig], OfferConditionView::Known(AgentReason::NotRunning, _))
     }
 
     /// Returns whether the agent has no packages and its configuration waits for nothing.
@@ -105,7 +110,13 @@ impl AssignedAgent<'_> {
     pub fn prerequisites(&self, inputs: &AgentInputs<'_>) -> OfferPrerequisites {
         let mut prerequisites = self.paid_packages(inputs);
         match self.order(&prerequisites.view[OfferKind::Packages]) {
-            Order::Together => {}
+            Order::Together => {
+                if self.runs_other_files() {
+                    let message = AgentFacts::NOT_RUNNING.into();
+                    prerequisites.view[OfferKind::RemoteConfig] =
+                        OfferConditionView::Known(AgentReason::NotRunning, message);
+                }
+            }
             Order::ConfigWaits(obstacle) => prerequisites.view[OfferKind::RemoteConfig] = obstacle.into(),
             Order::PackagesWait(config_obstacle) => {
                 let message = "the agent gets the older packages after it has applied the older configuration";
@@ -141,7 +152,7 @@ impl AssignedAgent<'_> {
 
     fn order(&self, packages: &OfferConditionView) -> Order {
         let Some(config_result) = self.config_result() else { return Order::Together };
-        if config_result == AgentReason::Applied {
+        if config_result == AgentReason::Applied && !self.runs_other_files() {
             return Order::Together;
         }
         if !are_missing(packages) {
@@ -171,6 +182,22 @@ impl AssignedAgent<'_> {
         Some(reason)
     }
 
+    /// Returns whether the agent says that it has applied its configuration, but its effective configuration is
+    /// certainly another one. Agents may merge, expand and redact files, so a difference alone proves nothing.
+    fn runs_other_files(&self) -> bool {
+        let Some((effective, offered)) = self.session.record().effective_config.as_ref().zip(self.config) else {
+            return false;
+        };
+        if effective.is_outdated || self.config_result() != Some(AgentReason::Applied) {
+            return false;
+        }
+        if effective.is_echo {
+            return effective.hash != *offered.as_bytes();
+        }
+        let is_collector = !effective.words.lacks("pipelines");
+        is_collector && self.components.iter().any(|component| effective.words.lacks(component.name()))
+    }
+
     /// Returns whether the agent comes from a newer revision. Once its facts have the older revision, the reason
     /// `WaitingForConfig` preserves this, also for other replicas.
     fn is_rolling_back(&self) -> bool {
@@ -197,12 +224,11 @@ impl AssignedAgent<'_> {
         if self.components.is_empty() || !record.capabilities.has(Capability::ReportsAvailableComponents) {
             return None;
         }
-        let available = record.available_components.as_ref()?;
         if self.session.expects_components() {
             let message = "the agent has not reported its components yet".into();
             return Some(Obstacle { reason: AgentReason::Pending, message });
         }
-        let names = available.names.as_ref()?;
+        let names = record.available_components.as_ref()?.names.as_ref()?;
         let missing = self.components.iter().find(|component| component.is_missing_from(names))?.describe();
         let build: Vec<_> =
             ["service.name", "service.version"].iter().filter_map(|key| self.attributes.get(key)).collect();

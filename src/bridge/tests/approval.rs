@@ -164,3 +164,21 @@ async fn sessions_above_the_approval_limit_are_dropped_after_a_disconnect_at_sca
     advance(Duration::from_secs(900)).await;
     assert_eq!((replica.server.list().len(), replica.bridge.agents.uids().len()), (450, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn approval_that_is_restored_without_status_applies_only_to_its_identity() {
+    let before = Replica::alone(vec![manual()]);
+    let uid = Agent::new().uid;
+    before.open_by(&token()).send_one(&Agent::of(uid).report());
+    before.settled().await;
+    let labels = before.server.object("telemetry", &uid.to_string()).unwrap()["metadata"]["labels"].take();
+
+    for (client, expected) in [(token(), true), (principal("token:telemetry/other"), false)] {
+        let replica = Replica::alone(vec![manual()]);
+        replica.server.put("telemetry", &uid.to_string(), &labels, &json!(null));
+        decide(&replica, uid, "Approved");
+        replica.settled().await;
+        let reply = replica.open_by(&client).send_one(&Agent::of(uid).report());
+        assert_eq!(offered(&reply).is_some(), expected, "{:?}", client.identity);
+    }
+}

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use opamp::{InstanceUid, messages::ComponentHealth};
+use opamp::InstanceUid;
 use opamp_operator_api::condition::ConditionType::{CommandSent, Ready};
 use opamp_server::now;
 use serde_json::{Value, json};
 
 use super::{
     credentials::{edge, token},
-    harness::{Agent, Replica, Socket, advance},
+    harness::{Agent, Replica, Socket, advance, started_at},
 };
 
 const PAST: &str = "2020-01-01T12:00:00.5Z";
@@ -116,7 +116,7 @@ async fn requested_restart_does_not_count_as_a_crash() {
             request(&replica, &agent, "restart", &format!("2020-01-01T12:00:0{started}Z")).await;
         }
         let mut report = agent.heartbeat();
-        report.health = Some(ComponentHealth { start_time_unix_nano: started * 1_000_000_000, ..Default::default() });
+        report.health = Some(started_at(started));
         socket.send_one(&report);
         replica.settled().await;
         assert_eq!(replica.status(agent.uid).revision.unwrap().restarts, crashes, "start {started}");

@@ -80,3 +80,13 @@ async fn agent_that_never_reports_its_components_gets_the_configuration_within_7
     }
     assert!(!offers.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn components_are_checked_for_an_agent_whose_first_message_went_to_another_instance_uid() {
+    let replica = offering("exporters: {nosuch: {}}", TemplateMode::Disabled);
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    agent.capabilities |= Capability::ReportsAvailableComponents as u64;
+    agent.heartbeat();
+    let reply = socket.send_one(&agent.report());
+    assert_eq!((reply.flags & 2, offered(&reply)), (2, None), "the configuration waits for the components");
+}

@@ -488,3 +488,9 @@ impl Agent {
         hash
     }
 }
+
+/// Returns the health of an agent that has started at this second, and tells that time from the time of its report.
+pub(super) fn started_at(second: u64) -> ComponentHealth {
+    let start = second * 1_000_000_000;
+    ComponentHealth { start_time_unix_nano: start, status_time_unix_nano: start + 1, ..ComponentHealth::default() }
+}

@@ -33,3 +33,4 @@ mod session_limits;
 mod settings;
 mod settling;
 mod status_owner;
+mod truth;

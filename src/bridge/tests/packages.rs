@@ -24,6 +24,7 @@ use opamp_operator_core::{
         references::SourceReference,
         revision::{ContentOrigin, Revision},
     },
+    rollout::order::AgentOrder,
 };
 use serde_json::json;
 
@@ -247,7 +248,8 @@ async fn failed_upgrade_needs_no_offer_to_roll_back_and_a_new_attempt_repeats_it
         rollout_epoch: 4,
         started_at: opamp_server::now().wall,
         step: 1,
-        selector: None,
+        order: AgentOrder::default(),
+        is_stopped: false,
     }));
     replica.publish(fleets);
     assert!(installer.condition(&replica).await.starts_with("InstallPending"), "the old failure does not count");

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use opamp::messages::{AgentToServer, ComponentHealth, RemoteConfigStatuses as State};
+use opamp::messages::{AgentCapabilities as Capability, AgentToServer, ComponentHealth, RemoteConfigStatuses as State};
 use opamp_operator_api::{
     condition::{ConditionType, find},
     remote_config::TemplateMode,
@@ -13,13 +13,17 @@ use opamp_operator_core::{
         Contact, FleetEntry,
         fleet::{Offering, Revisions, RolloutAttempt},
     },
-    revisions::revision::ContentOrigin,
-    rollout::{order::Threshold, progress::OfferProgress},
+    revisions::{connection_settings::to_revision_settings, revision::ContentOrigin},
+    rollout::{
+        order::{AgentOrder, Threshold},
+        progress::OfferProgress,
+    },
 };
+use serde_json::json;
 
 use super::{
     fleets::FleetBuilder as _,
-    harness::{Agent, Replica, advance, fleet, offered, patches, text},
+    harness::{Agent, Replica, advance, fleet, offered, patches, started_at, text},
 };
 use crate::kubernetes::RateLimits;
 
@@ -33,7 +37,8 @@ fn rolling(attempt: i64, epoch: i64, threshold: Threshold) -> Vec<FleetEntry> {
         rollout_epoch: attempt,
         started_at: opamp_server::now().wall,
         step: 1,
-        selector: None,
+        order: AgentOrder::default(),
+        is_stopped: false,
     }));
     vec![FleetEntry {
         offering: Offering::Revisions(Revisions { current, update, threshold, rollout_epoch: epoch, attempt }),
@@ -98,7 +103,7 @@ async fn new_attempt_offers_failed_content_once_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn status_counts_restarts_and_remembers_the_health_before_the_revision() {
+async fn status_counts_the_restarts_with_each_revision() {
     let replica = Replica::alone(rolling(2, 2, Threshold::NONE));
     let (socket, mut agent) = (replica.open(), Agent::new());
     agent.join(&socket);
@@ -107,7 +112,7 @@ async fn status_counts_restarts_and_remembers_the_health_before_the_revision() {
             advance(Duration::from_secs(wait)).await;
         }
         let mut report = agent.heartbeat();
-        report.health = Some(ComponentHealth { start_time_unix_nano: started * 1_000_000_000, ..Default::default() });
+        report.health = Some(started_at(started));
         socket.send_one(&report);
         replica.settled().await;
         assert_eq!(replica.status(agent.uid).revision.unwrap().restarts, restarts, "started at {started}");
@@ -115,7 +120,7 @@ async fn status_counts_restarts_and_remembers_the_health_before_the_revision() {
     replica.publish(rolling(2, 3, MOST));
     replica.settled().await;
     let revision = replica.status(agent.uid).revision.unwrap();
-    assert_eq!((revision.restarts, revision.was_unhealthy), (0, true));
+    assert_eq!(revision.restarts, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -295,4 +300,45 @@ async fn agent_with_a_problem_gets_its_object_before_those_that_came_earlier() {
     advance(Duration::from_secs(3)).await;
     assert!(replica.server.list().len() <= 150, "50 writes each second");
     assert_eq!(replica.condition(last.uid, ConditionType::Healthy), "False, ReportedUnhealthy");
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopped_rollout_keeps_its_agents_and_gains_none() {
+    let replica = Replica::alone(rolling(2, 2, Threshold::All));
+    let (socket, mut early) = (replica.open(), Agent::new());
+    early.join(&socket);
+    let mut fleets = rolling(2, 3, Threshold::All);
+    let Offering::Revisions(Revisions { attempt: Some(attempt), .. }) = &mut fleets[0].offering else {
+        panic!("an attempt")
+    };
+    Arc::make_mut(attempt).is_stopped = true;
+    replica.publish(fleets);
+    assert_eq!(socket.due(), []);
+    assert_eq!(text(&replica.open().send_one(&Agent::new().report())).as_deref(), Some("current"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopped_update_of_the_settings_does_not_reach_an_agent_that_polls_later() {
+    let with_update = |threshold, is_stopped| {
+        let mut fleets = rolling(2, 2, threshold);
+        let spec = serde_json::from_value(json!({"opamp": {"endpoint": "wss://bad"}})).unwrap();
+        let update = fleet("telemetry", "edge").connecting("current", to_revision_settings("edge", &spec).unwrap());
+        let Offering::Revisions(revisions) = &mut fleets[0].offering else { panic!("revisions") };
+        revisions.update = update.revisions().next().cloned();
+        Arc::make_mut(revisions.attempt.as_mut().unwrap()).is_stopped = is_stopped;
+        fleets
+    };
+    let replica = Replica::alone(with_update(Threshold::NONE, false));
+    let mut agent = Agent::new();
+    agent.capabilities |=
+        Capability::AcceptsOpAmpConnectionSettings as u64 | Capability::ReportsConnectionSettingsStatus as u64;
+    let files = offered(&replica.poll(&agent.report())).unwrap();
+    replica.poll(&agent.about(&files, State::Applied, ""));
+    replica.settled().await;
+
+    replica.publish(with_update(Threshold::All, false));
+    replica.publish(with_update(Threshold::All, true));
+    assert_eq!(replica.poll(&agent.heartbeat()).connection_settings, None);
+    replica.publish(with_update(Threshold::All, false));
+    assert!(replica.poll(&agent.heartbeat()).connection_settings.is_some());
 }

@@ -40,8 +40,11 @@ pub(super) const SERVED: u64 = 0x40;
 /// Returns the fleet `edge` in `telemetry`, whose agents send this token and another header.
 pub(super) fn edge(certificate: RevisionCertificate, token: &str) -> FleetEntry {
     let reference = |name: &str| SourceReference::secret(name, "header");
-    let header =
-        |name: &str, secret| RevisionHeader { name: name.into(), value: HeaderValue::Reference(reference(secret)) };
+    let header = |name: &str, secret| RevisionHeader {
+        name: name.into(),
+        value: HeaderValue::Reference(reference(secret)),
+        copy: None,
+    };
     let settings = RevisionConnectionSettings {
         name: "edge".into(),
         opamp: Some(RevisionConnection {

@@ -14,7 +14,8 @@ impl AgentUpdate<'_> {
         let Some(previous) = previous else { return };
         let Some(requests) = object.requests.as_deref() else { return };
         let before = previous.requests.as_deref().cloned().unwrap_or_default();
-        if before.reoffer_granted < requests.reoffer_granted {
+        // A request in an object without a status comes from a backup, and was granted before it.
+        if before.reoffer_granted < requests.reoffer_granted && previous.is_claimed() {
             self.state.session.reoffer();
         }
         // A late watch can deliver the grant of another replica together with a write of this one.

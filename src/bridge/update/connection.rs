@@ -8,6 +8,7 @@ use opamp::{
     offers::OfferKind,
     session::{Channel, ConnectionId, Session},
 };
+use opamp_operator_api::agent::AgentTransport;
 
 use super::AgentUpdate;
 use crate::{
@@ -52,7 +53,7 @@ impl AgentUpdate<'_> {
         // The claim changes whose identity counts, so this comes first.
         let had_certificate = self.last_used_own_certificate();
         self.state.status.claim();
-        self.wait_for_other_replica();
+        self.wait_for_other_replica(channel);
 
         let Some(client) = checked.or_else(|| self.state.clients.on_channel(channel)).cloned() else { return };
         if checked.is_some() {
@@ -93,12 +94,16 @@ impl AgentUpdate<'_> {
     }
 
     /// Suspends the offers to a new client if another replica shows the agent as connected (AMB-14).
-    fn wait_for_other_replica(&mut self) {
+    fn wait_for_other_replica(&mut self, channel: Channel) {
         let Some(object) = &self.state.object else { return };
         if !object.is_connected() {
             return;
         }
         self.state.suspension = match &object.connection {
+            // The polls of one agent reach all replicas in turn, so waiting would reveal no second agent.
+            Some(connection) if channel == Channel::Http && connection.transport == AgentTransport::Http => {
+                OfferSuspension::None
+            }
             Some(connection) if *connection.replica != *self.inputs.settings.owner.replica => {
                 OfferSuspension::for_other_replica(connection.transport, self.now.instant)
             }

@@ -6,13 +6,13 @@ use opamp::{
     offers::Offer,
     session::{Channel, Presence},
 };
-use opamp_operator_core::agent_facts::{AgentFacts, RevisionFacts};
+use opamp_operator_core::agent_facts::{AgentFacts, Delivery, RevisionFacts};
 
 use super::AgentUpdate;
 use crate::{
     agent_table::changed_agents::Priority,
     agents::status::facts::{FactsContext, facts},
-    bridge::{actions::AgentAction, status_owner::is_written_by},
+    bridge::{actions::AgentAction, agent_state::has_answered, status_owner::is_written_by},
 };
 
 /// What an agent has sent.
@@ -27,7 +27,7 @@ impl AgentUpdate<'_> {
     /// Brings the facts up to date at the end of a decision.
     pub(super) fn update_facts(&mut self) {
         let must_show_poll = self.must_show_poll();
-        if self.urgency.is_none() && !self.needs_facts && !must_show_poll {
+        if self.urgency.is_none() && !self.needs_facts && !self.has_offered && !must_show_poll {
             return;
         }
         let Some(mut next) = self.next_facts() else { return };
@@ -73,6 +73,15 @@ impl AgentUpdate<'_> {
             && !is_written_by(object, &settings.owner)
         {
             next.continue_from(&object.facts);
+        }
+        let has_answered = has_answered(&next);
+        if let Some(revision) = &mut next.revision {
+            if self.has_offered {
+                revision.record_offer(self.now.wall);
+            }
+            if has_answered {
+                revision.delivery = Delivery::NotNeeded;
+            }
         }
         Some(next)
     }

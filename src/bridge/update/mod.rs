@@ -59,6 +59,8 @@ pub struct AgentUpdate<'a> {
     urgency: Option<Urgency>,
     /// Whether the facts may have changed, although the status needs no write.
     needs_facts: bool,
+    /// Whether this decision sends an offer.
+    has_offered: bool,
     /// What the agent has sent for this decision.
     heard: Heard,
     /// Whether the session may have something new to send.
@@ -80,6 +82,7 @@ impl<'a> AgentUpdate<'a> {
             now: inputs.now,
             urgency: None,
             needs_facts: false,
+            has_offered: false,
             heard: Heard::Nothing,
             needs_push: false,
             rendered: None,
@@ -145,8 +148,9 @@ impl<'a> AgentUpdate<'a> {
 
     /// Calls the session, and converts its effects to actions. Returns the rule that a message has violated.
     fn apply(&mut self, call: impl FnOnce(&mut Session, Now) -> Effects) -> Option<Violation> {
-        let Effects { send, ping, dead_socket, changed, effective_config, reidentified, violation } =
+        let Effects { send, has_offer, ping, dead_socket, changed, effective_config, reidentified, violation } =
             call(&mut self.state.session, self.now);
+        self.has_offered |= has_offer;
         // These actions come first, because a client may use its new instance UID as soon as it has the message.
         for reidentified in reidentified {
             self.record_new_uid(reidentified);

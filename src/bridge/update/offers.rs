@@ -69,7 +69,7 @@ impl AgentUpdate<'_> {
             client: client.principal.as_ref().into(),
             attributes: state.session.record().description.as_ref(),
             namespace: object.map(|object| &*object.namespace),
-            received: received(state.facts.as_deref(), state.session.record(), &state.assignment),
+            received: received(state.facts.as_deref(), object, &state.session, &state.assignment),
         };
         let last_offered = object.and_then(|object| object.facts.revision.as_ref());
         let source = AssignmentSource {
@@ -107,6 +107,13 @@ impl AgentUpdate<'_> {
         let current = self.state.prerequisites.as_deref();
         if current.map(OfferPrerequisites::view) != next.as_ref().map(OfferPrerequisites::view) {
             self.write(Urgency::Configuration);
+        }
+        // The agent has lost the configuration while it was away. After an offer, a repetition would not help.
+        if next.as_ref().is_some_and(OfferPrerequisites::runs_other_files)
+            && !self.state.session.has_sent_since_start(OfferKind::RemoteConfig)
+        {
+            self.state.session.repeat_lost_offer(OfferKind::RemoteConfig);
+            self.needs_push = true;
         }
         self.state.prerequisites = next.map(Box::new);
     }

@@ -110,7 +110,7 @@ impl CertManager<'_> {
         ca: &SigningCa,
     ) -> Option<Value> {
         let fleet = ObjectKey::new(&secret.key.namespace, &secret.fleet);
-        let now = Timestamp::now();
+        let now = opamp_server::now().wall;
         if self.context.faults.borrow().fleets.get(&fleet).is_some_and(|why| why == NOT_INSTALLED) {
             return None;
         }

@@ -6,7 +6,6 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use jiff::Timestamp;
 use opamp::InstanceUid;
 use opamp_operator_api::{agent::Access, enrollment::CertificateSettings};
 use opamp_operator_core::{
@@ -124,7 +123,7 @@ fn all_agents(context: &CertificateContext) -> BTreeSet<NamespacedAgent> {
 /// Returns the agents that may have certificates to revoke.
 pub(super) fn revoked_agents(context: &CertificateContext) -> BTreeSet<NamespacedAgent> {
     let revoked = context.agents.all().into_iter().filter(|object| is_revoked(object));
-    let deleted = context.agents.deleted_revoked_agents().current(Timestamp::now());
+    let deleted = context.agents.deleted_revoked_agents().current(opamp_server::now().wall);
     in_all_namespaces(revoked.map(|object| object.uid).chain(deleted), context)
 }
 

@@ -63,7 +63,7 @@ const MAX_DELAY: Duration = Duration::from_secs(600);
 pub(in crate::controllers) async fn run(context: &CertificateContext) {
     wait_for_caches(context).await;
     // No agent can connect to this replica before its caches are complete.
-    run_since(context, Timestamp::now()).await;
+    run_since(context, opamp_server::now().wall).await;
 }
 
 /// With incomplete caches, an agent would look as if it had no object, or had never sent a CSR.
@@ -129,7 +129,7 @@ impl<'a> CertificateReconciler<'a> {
     ) -> Option<Duration> {
         let current_ca = || self.context.ca.borrow().clone();
         let observed = ObservedCertificates::read(&agent, self.context);
-        let now = Timestamp::now();
+        let now = opamp_server::now().wall;
         let CertificatePlan { steps, look_again } = plan(&observed, current_ca().as_deref(), now);
         if steps.is_empty() {
             return look_again.map(|time| saturating_duration(now, time).min(MAX_DELAY));
@@ -139,7 +139,9 @@ impl<'a> CertificateReconciler<'a> {
         // The wait can take minutes, so the first plan may be outdated.
         let ca = current_ca();
         let mut delay = POLL_INTERVAL;
-        for step in plan(&ObservedCertificates::read(&agent, self.context), ca.as_deref(), Timestamp::now()).steps {
+        for step in
+            plan(&ObservedCertificates::read(&agent, self.context), ca.as_deref(), opamp_server::now().wall).steps
+        {
             // The box keeps the futures of waiting agents small.
             let Err(error) = Box::pin(self.apply(&step, &agent, ca.as_deref())).await else { continue };
             if let CertificateStep::Answer(_, settings) | CertificateStep::GenerateKey(_, settings) = &step {
@@ -170,7 +172,7 @@ impl<'a> CertificateReconciler<'a> {
         ca: Option<&SigningCa>,
     ) -> anyhow::Result<()> {
         let ca = || ca.context("there is no CA");
-        let now = Timestamp::now();
+        let now = opamp_server::now().wall;
         match step {
             CertificateStep::Answer(secret, settings) => self.answer(secret, settings, ca()?).await?,
             CertificateStep::GenerateKey(holder, settings) => {
@@ -203,11 +205,11 @@ impl<'a> CertificateReconciler<'a> {
     ) -> anyhow::Result<()> {
         self.issuance_budget.lock().await.acquire().await;
         let is_known = |uid: &_| !self.context.agents.get(uid).is_empty();
-        match actions::answer(secret, settings, is_known, ca, Timestamp::now())? {
+        match actions::answer(secret, settings, is_known, ca, opamp_server::now().wall)? {
             CsrAction::Patch(patch) => self.patch(secret, patch, Some(settings.into())).await?,
             CsrAction::Forward(csr, issuer) => {
                 if let Some(why) = self.context.fleet_cache.load().policy().issuer_fault(issuer) {
-                    let refusal = secret.refusal_patch(&why, Timestamp::now());
+                    let refusal = secret.refusal_patch(&why, opamp_server::now().wall);
                     return Ok(self.patch(secret, refusal, Some(Signer::External)).await?);
                 }
                 let cert_manager = CertManager { context: self.context, requests: &self.requests };

@@ -47,6 +47,8 @@ pub enum CleanupTask {
     DeleteIfPodIsGone(Arc<AgentSummary>),
     /// Read the object of an agent that is not connected, or whose replica is gone, and update its status.
     UpdateStatus(Arc<AgentSummary>),
+    /// Like [`Self::UpdateStatus`], for an object whose replica runs, but does not know the agent.
+    Disconnect(Arc<AgentSummary>),
     /// Delete the Lease of a replica that has been gone for a long time, if it still has this `resourceVersion`.
     DeleteLease(ObjectKey, String),
     /// Delete the Secret with an effective configuration that no agent uses any more.
@@ -58,7 +60,10 @@ impl CleanupTask {
     #[must_use]
     pub fn object(&self) -> ObjectKey {
         match self {
-            Self::Delete(agent) | Self::DeleteIfPodIsGone(agent) | Self::UpdateStatus(agent) => key(agent),
+            Self::Delete(agent)
+            | Self::DeleteIfPodIsGone(agent)
+            | Self::UpdateStatus(agent)
+            | Self::Disconnect(agent) => key(agent),
             Self::DeleteLease(lease, _) => lease.clone(),
             Self::DeleteEffectiveConfig(secret) => secret.key.clone(),
         }
@@ -256,7 +261,7 @@ fn would_match_differently(agent: &AgentSummary, fleets: &FleetSnapshot) -> bool
         client: EnrollingClient::recorded(&identity),
         attributes: Some(&agent.facts.attributes),
         namespace: Some(&agent.namespace),
-        received: Received::Unknown,
+        received: Received::Nothing,
     };
     let selected = fleets.select(&input).ok().map(|(fleet, _)| fleet);
     let Some(fleet) = selected.filter(|fleet| fleet.namespace == *agent.namespace) else {
@@ -340,7 +345,7 @@ fn is_orphaned(agent: &AgentSummary, gone_replicas: &BTreeSet<HolderIdentity>) -
     agent.is_connected() && owner(agent).is_some_and(|owner| gone_replicas.contains(&owner))
 }
 
-fn owner(agent: &AgentSummary) -> Option<HolderIdentity> {
+pub fn owner(agent: &AgentSummary) -> Option<HolderIdentity> {
     let connection = agent.connection.as_ref()?;
     Some(HolderIdentity::new(&connection.replica, &connection.incarnation))
 }
@@ -425,7 +430,9 @@ mod tests {
             .map(|task| match task {
                 CleanupTask::Delete(agent) => format!("delete {}", agent.namespace),
                 CleanupTask::DeleteIfPodIsGone(agent) => format!("check pod {}", agent.namespace),
-                CleanupTask::UpdateStatus(agent) => format!("update {}", agent.namespace),
+                CleanupTask::UpdateStatus(agent) | CleanupTask::Disconnect(agent) => {
+                    format!("update {}", agent.namespace)
+                }
                 CleanupTask::DeleteLease(lease, _) => format!("delete Lease {}", lease.name),
                 CleanupTask::DeleteEffectiveConfig(kept) => format!("delete Secret {}", kept.key.name),
             })

@@ -6,7 +6,6 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
-use jiff::Timestamp;
 use k8s_openapi::api::{
     coordination::v1::Lease,
     core::v1::{Pod, Secret},
@@ -28,7 +27,7 @@ use tokio::time::timeout;
 
 use super::{
     disconnected_status::status_of_disconnected,
-    plan::{CleanupPlanner, CleanupTask, DueCleanup, returns_to_reserve},
+    plan::{CleanupPlanner, CleanupTask, DueCleanup, owner, returns_to_reserve},
 };
 use crate::{
     agents::{
@@ -73,19 +72,20 @@ fn plan_round(planner: &mut CleanupPlanner, context: &LeaderContext) -> DueClean
     }
     planner.update_matching_rules(&context.replica.fleet_cache.load(), &agents);
     let retention = |agent: &AgentSummary| retention_period(agent, agents.len(), context);
-    let mut due = planner.due_tasks(&agents, &mut liveness, retention, (now, Timestamp::now()));
+    let mut due = planner.due_tasks(&agents, &mut liveness, retention, (now, opamp_server::now().wall));
     drop(liveness);
     // In a large fleet, an object may not show yet that its agent is back. Its new replica will write it.
-    due.tasks.retain(
-        |task| !matches!(task, CleanupTask::UpdateStatus(agent) if context.replica.table.is_connected(agent.uid)),
-    );
+    let table = &context.replica.table;
+    due.tasks.retain(|task| !matches!(task, CleanupTask::UpdateStatus(agent) if table.is_connected(agent.uid)));
+    let abandoned = agents.iter().filter(|agent| table.is_abandoned(agent) && !table.is_connected(agent.uid));
+    due.tasks.extend(abandoned.cloned().map(CleanupTask::Disconnect));
     let is_reserve_full =
         |namespace: &str| context.replica.agents.counts(namespace).from_reserve >= RESERVE_PER_NAMESPACE;
     due.tasks.extend(returns_to_reserve(
         &agents,
         is_reserve_full,
         &context.replica.fleet_cache.load(),
-        Timestamp::now(),
+        opamp_server::now().wall,
     ));
     // Until all Secrets are listed, it is unknown which of them are unused.
     if let Some(stored) = context.replica.effective_configs.stored() {
@@ -146,6 +146,9 @@ async fn apply(DueCleanup { tasks, gone_replicas }: DueCleanup, planner: &mut Cl
             CleanupTask::Delete(agent) => requests.write(delete::<Agent>(client, &key, &agent.resource_version)).await,
             CleanupTask::DeleteIfPodIsGone(agent) => delete_if_pod_is_gone(context, agent, &key).await,
             CleanupTask::UpdateStatus(agent) => update_disconnected(context, agent, gone).await,
+            CleanupTask::Disconnect(agent) => {
+                update_disconnected(context, agent, &owner(agent).into_iter().collect()).await
+            }
             CleanupTask::DeleteLease(_, version) => requests.write(delete::<Lease>(client, &key, version)).await,
             CleanupTask::DeleteEffectiveConfig(secret) => {
                 requests.write(delete::<Secret>(client, &key, &secret.version)).await
@@ -192,7 +195,7 @@ async fn update_disconnected(
         found.spec.access = agent.access;
     }
     let previous = found.status.clone().unwrap_or_default();
-    let status = status_of_disconnected(agent.uid, &found, gone, &context.fleet_cache.load(), Timestamp::now());
+    let status = status_of_disconnected(agent.uid, &found, gone, &context.fleet_cache.load(), opamp_server::now().wall);
     let Some(status) = status else { return Ok(()) };
     let found = relabel(context, &api, found, status.fleet.as_deref()).await?;
     let Some(difference) = serialized_difference(&previous, &status) else { return Ok(()) };

@@ -11,7 +11,7 @@ use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet, rollout::RolloutPha
 use opamp_operator_core::{
     agent_facts::{AgentFacts, News},
     fleets::counters::{FleetMembers, group_by_fleet},
-    rollout::planner::{fails_at_once, may_roll_back},
+    rollout::urgency::{fails_at_once, may_roll_back},
 };
 use opamp_server::work::off_runtime;
 use tokio::time::{Instant, sleep};
@@ -103,7 +103,8 @@ pub(super) fn follow(context: Arc<LeaderContext>) -> impl Stream<Item = Vec<Obje
 
 fn update(context: &LeaderContext, read_at: &mut Instant) -> Vec<ObjectKey> {
     let table = &context.replica.table;
-    let fleets = context.fleets.store.state();
+    let mut fleets = context.fleets.store.state();
+    fleets.sort_by_cached_key(|fleet| ObjectKey::of(&**fleet));
     let previous = context.members.load_full();
     let is_rolling_out = fleets.iter().any(|fleet| fleet.rollout_phase() == RolloutPhase::Progressing);
     let pause = if is_rolling_out { pause_for(previous.total()) } else { MAX_PASS_INTERVAL };

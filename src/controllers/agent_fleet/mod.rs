@@ -4,7 +4,10 @@
 //! and writes it.
 
 mod enrollment_faults;
+mod history;
 pub(super) mod members;
 mod reconcile;
+mod rotation;
+pub(super) mod trials;
 
 pub(super) use reconcile::run;

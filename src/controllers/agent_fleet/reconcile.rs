@@ -1,11 +1,6 @@
 //! Reconciles fleets: observes their inputs and members, plans the changes, and writes them.
 
-use std::{
-    collections::BTreeMap,
-    panic::resume_unwind,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
@@ -31,28 +26,35 @@ use opamp_operator_core::{
         credentials::{CREDENTIALS_TYPE, Credentials, credentials_secret_name},
         references::{NOT_SERVED, SourceKind, UnresolvedReference},
         revision::{Revision, RevisionHash},
-        revision_secret::{MAX_STORED, canonical_form, revision_secret_name},
+        revision_secret::{MAX_STORED, canonical_form, is_revision_of, revision_secret_name},
+        rotation::value_references,
     },
     rollout::{
         affected_agents::{AffectedAgent, RevisionComparison},
-        planner::{RolloutInputs, is_aborted},
+        planner::RolloutInputs,
+        urgency::is_aborted,
     },
     status_update::StatusUpdate,
 };
-use opamp_server::work::{off_runtime, without_stalling};
-use tokio::{task::spawn_blocking, time::sleep};
+use opamp_server::work::{in_background, off_runtime, without_stalling};
+use tokio::time::sleep;
 use tokio_stream::wrappers::WatchStream;
 
 use super::{
     enrollment_faults::{client_ca_fault, issuer_fault},
-    members,
+    history, members, rotation,
+    trials::others_in_namespace,
 };
 use crate::{
     controllers::{
         apply::{delete, update_status},
         context::{Context, LeaderContext},
-        inputs::{InputSnapshot, watches::object_ref},
-        runtime::{RESYNC_INTERVAL, ReconcileError, ReconcileResult, share_key},
+        inputs::{
+            InputSnapshot,
+            sources::{FetchResult, SourceContent},
+            watches::object_ref,
+        },
+        runtime::{RESYNC_INTERVAL, ReconcileError, ReconcileResult, all_keys, share_key},
     },
     kubernetes::RequestError,
 };
@@ -78,8 +80,7 @@ pub async fn run(context: &Arc<LeaderContext>) {
     let client_cas = WatchStream::new(replica.unusable_cas.clone()).map(drop);
     let issuers = WatchStream::new(replica.certificates.faults.subscribe()).map(drop);
     let offers = WatchStream::new(replica.fleet_cache.generation()).map(drop);
-    let all_fleets = stream::select(stream::select(client_cas, issuers), offers)
-        .map(move |()| store.state().iter().map(|fleet| ObjectKey::of(&**fleet)).collect());
+    let all_fleets = stream::select(stream::select(client_cas, issuers), offers).map(move |()| all_keys(&store));
     context.fleets.run(stream::select(all_fleets, members::follow(Arc::clone(context))), reconcile, context).await;
 }
 
@@ -88,8 +89,12 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let named = (context.named_inputs)(&fleet, &mut inputs);
     let offer = observe_offer(&fleet, &mut inputs, &context.replica);
     let commit = next_commit(&fleet, &named);
+    let history = history::observe(&fleet, &mut inputs, &context.replica).await?;
     let key = &inputs.object;
 
+    if let Some(restored) = history.history().and_then(|history| history.restore(&fleet)) {
+        return history::restore(&fleet, &restored, &context).await;
+    }
     // Changed inputs take seconds to settle and to compile, and a rollback does not need them.
     if context.fleets.known_result(&inputs).is_none()
         && let Some(update) = due_rollback(&fleet, &offer, &context).await?
@@ -106,6 +111,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let credentials = plan_credentials(&fleet, &revision, &offer, &inputs).await?;
     let replica = &context.replica;
     let now = opamp_server::now().wall;
+    let rotation = rotation::observe(&fleet, &offer, &inputs, &context).await?;
     let all = context.members.load_full();
     let members = all.of(key);
     // A plan for a large fleet takes long, so the leader makes none that it could not write.
@@ -114,7 +120,14 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     }
     let affected = affected_agents(&fleet, &offer, members, &context).await?;
     let unchanged = unchanged_offers(key, &context);
+    let hold = context.trials.claim(&fleet, affected.as_deref(), &context);
     let observed = ObservedFleetState {
+        history: &history,
+        loaded: &offer.revisions,
+        rotated_secrets: &rotation.secrets,
+        rotated: rotation.revision.as_ref(),
+        hold: hold.as_ref(),
+        other_fleets: others_in_namespace(&fleet, &context).len(),
         inputs: &revision,
         commit: commit.as_deref(),
         credentials: &credentials,
@@ -129,6 +142,9 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         policy: &replica.policy,
     };
     let (plan, deadline) = without_stalling(members.len() * BYTES_PER_MEMBER, || plan(&fleet, &observed, now));
+    if !plan.begins_first_step() {
+        context.trials.release(key);
+    }
     if !plan.rolls_back() {
         context.fleets.check_write_interval(key)?;
     }
@@ -169,16 +185,11 @@ async fn due_rollback(
     let members = all.of(&key);
     let affected = affected_agents(fleet, offer, members, context).await?;
     let unchanged = unchanged_offers(&key, context);
+    // Without the current revision, `affected` is unknown, and no agent fails.
     let inputs = RolloutInputs {
-        wanted: None,
-        commit: None,
-        members,
         affected: affected.as_deref(),
         unchanged: unchanged.as_deref(),
-        news: &all.news,
-        // Only the compiled inputs show that. Without the current revision, `affected` is unknown, and no agent fails.
-        is_current_lost: false,
-        leading_since: context.leading_since,
+        ..RolloutInputs::new(members, &all.news, context.leading_since)
     };
     Ok(without_stalling(members.len() * BYTES_PER_MEMBER, || plan_rollback(fleet, inputs, opamp_server::now().wall)))
 }
@@ -205,7 +216,12 @@ async fn compile_revision(
     let spec = fleet.spec.clone();
     let secrets = context.replica.policy.secrets;
     let account = context.replica.watch_client.budget().account(share_key(&inputs.object));
-    let compile = move |references: &_| within_budget(&account, || compile(&spec, &named, references, secrets));
+    let stored = match stored_credentials(fleet, inputs).await? {
+        Ok(secret) if context.fleets.known_result(inputs).is_none() => Some(read_credentials(fleet, secret)),
+        Ok(_) | Err(_) => None,
+    };
+    let compile =
+        move |references: &_| within_budget(&account, || compile(&spec, &named, references, stored.as_ref(), secrets));
     let revision = context.fleets.compute(inputs, compile).await?;
     // Memory may become free without any change of the inputs.
     if matches!(&*revision, Err(faults) if *faults == [over_budget()]) {
@@ -215,7 +231,7 @@ async fn compile_revision(
 }
 
 /// Compiles a revision if the namespace has memory for the result.
-fn within_budget(account: &MemoryAccount, compile: impl FnOnce() -> CompilationResult) -> CompilationResult {
+pub(super) fn within_budget(account: &MemoryAccount, compile: impl FnOnce() -> CompilationResult) -> CompilationResult {
     if account.room() < MAX_STORED {
         return Err(vec![over_budget()]);
     }
@@ -244,19 +260,18 @@ async fn affected_agents(
     context: &LeaderContext,
 ) -> Result<Option<Vec<AffectedAgent>>, ReconcileError> {
     // An abort does not depend on the members, so it does not wait until their templates are rendered.
-    if is_aborted(fleet) {
+    if is_aborted(fleet, opamp_server::now().wall) {
         return Ok(None);
     }
     let Some(mut comparison) = comparison(fleet, offer, context) else { return Ok(None) };
     let members = members.to_vec();
-    let uid = fleet.uid().unwrap_or_default();
     let compare = move || {
-        let deadline = Instant::now() + COMPARISON_SLICE;
-        let is_complete = comparison.compare(&members, || Instant::now() < deadline);
-        let affected = if is_complete { Some(comparison.affected(&members, &uid)) } else { None };
+        let deadline = opamp_server::now().instant + COMPARISON_SLICE;
+        let is_complete = comparison.compare(&members, || opamp_server::now().instant < deadline);
+        let affected = if is_complete { Some(comparison.affected(&members)) } else { None };
         (affected, comparison)
     };
-    let (affected, comparison) = spawn_blocking(compare).await.unwrap_or_else(|panic| resume_unwind(Box::new(panic)));
+    let (affected, comparison) = in_background(compare).await;
     if let Some(affected) = &affected
         && let (Some(current), update) = comparison.revisions()
     {
@@ -296,7 +311,7 @@ fn comparison(fleet: &AgentFleet, offer: &ObservedOffer, context: &LeaderContext
 }
 
 /// What a fleet offers now.
-struct ObservedOffer {
+pub(super) struct ObservedOffer {
     /// The revisions that this replica has loaded.
     revisions: Vec<Arc<LoadedRevision>>,
     /// Whether these include all revisions in the fleet's status.
@@ -307,7 +322,7 @@ struct ObservedOffer {
 
 impl ObservedOffer {
     /// Returns the revision with this short hash, if this replica has loaded it.
-    fn loaded(&self, hash: &str) -> Option<Arc<LoadedRevision>> {
+    pub(super) fn loaded(&self, hash: &str) -> Option<Arc<LoadedRevision>> {
         self.revisions.iter().find(|revision| revision.hash().short() == hash).cloned()
     }
 }
@@ -316,20 +331,23 @@ impl ObservedOffer {
 /// no longer refer to them.
 fn observe_offer(fleet: &AgentFleet, inputs: &mut InputSnapshot, replica: &Context) -> ObservedOffer {
     let fleets = replica.fleet_cache.load();
-    let uid = fleet.uid().unwrap_or_default();
+    let name = fleet.name_any();
     let entry = fleets.fleet(&inputs.object.namespace, &inputs.object.name);
     let revisions: Vec<_> = entry.iter().flat_map(|entry| entry.revisions()).cloned().collect();
     for reference in revisions.iter().flat_map(|revision| revision.without_files().references()) {
         inputs.track(reference.kind, &reference.name);
     }
+    for reference in revisions.iter().flat_map(|revision| value_references(revision)) {
+        inputs.track(reference.kind, &reference.name);
+    }
     let mut is_complete = true;
-    for hash in RevisionReferences::of(fleet.status.as_ref()).distinct() {
-        inputs.track(SourceKind::Secret, &revision_secret_name(&uid, hash));
+    for hash in RevisionReferences::of(fleet).distinct() {
+        inputs.track(SourceKind::Secret, &revision_secret_name(&name, hash));
         if !revisions.iter().any(|revision| revision.hash().short() == *hash) {
             is_complete = false;
         }
     }
-    let credentials_version = inputs.track(SourceKind::Secret, &credentials_secret_name(&uid));
+    let credentials_version = inputs.track(SourceKind::Secret, &credentials_secret_name(&name));
     ObservedOffer { revisions, is_complete, credentials_version }
 }
 
@@ -341,8 +359,9 @@ fn stored_revisions(
     offer: &ObservedOffer,
     context: &LeaderContext,
 ) -> BTreeMap<String, String> {
-    let name = |hash: &str| revision_secret_name(&fleet.uid().unwrap_or_default(), hash);
+    let name = |hash: &str| revision_secret_name(&fleet.name_any(), hash);
     let mut stored = context.sources.secret_versions(&fleet.namespace().unwrap_or_default(), &name(""));
+    stored.retain(|secret, _| is_revision_of(&fleet.name_any(), secret));
     if let Ok(compiled) = revision {
         let hash = compiled.revision.hash();
         let is_loaded = offer.revisions.iter().any(|loaded| loaded.hash() == hash);
@@ -367,19 +386,17 @@ async fn plan_credentials(
     }
     let references = revisions.into_iter().flat_map(Revision::references).collect();
     let found = &inputs.resolve(&references).await?;
-    let uid = fleet.uid().unwrap_or_default();
-    let stored = &match inputs.content(SourceKind::Secret, &credentials_secret_name(&uid)).await? {
-        Ok(content) if content.secret_type.as_deref() == Some(CREDENTIALS_TYPE) => StoredCredentials::Known {
+    let stored = &match stored_credentials(fleet, inputs).await? {
+        Ok(content) => StoredCredentials::Known {
             version: offer.credentials_version.clone().unwrap_or_default(),
-            credentials: without_stalling(content.size(), || {
-                Credentials::from_data(&uid, content.values.iter().map(|(key, value)| (&**key, &**value)))
-            }),
+            credentials: read_credentials(fleet, content),
         },
-        Ok(_) | Err(UnresolvedReference::Protected) => StoredCredentials::NotOwned,
+        Err(UnresolvedReference::Protected) => StoredCredentials::NotOwned,
         Err(UnresolvedReference::Object | UnresolvedReference::Key) => StoredCredentials::Missing,
         // Leave the Secret as it is until the operator can compare it.
         Err(UnresolvedReference::Unreadable(cause)) => {
-            let not_ready = Some(format!("Secret {} could not be read: {cause}", credentials_secret_name(&uid)));
+            let not_ready =
+                Some(format!("Secret {} could not be read: {cause}", credentials_secret_name(&fleet.name_any())));
             return Ok(CredentialsPlan { change: CredentialsSecretChange::Nothing, not_ready });
         }
     };
@@ -388,6 +405,20 @@ async fn plan_credentials(
         ObservedCredentials { target, target_secrets, served, is_complete: offer.is_complete, found, stored };
     let bytes = found.values().flatten().map(|credential| credential.value.len()).sum();
     Ok(without_stalling(bytes, || credentials::plan(fleet, &observed)))
+}
+
+/// Returns the content of the Secret with the fleet's credentials. One of another type counts as protected.
+async fn stored_credentials<'a>(fleet: &AgentFleet, inputs: &'a InputSnapshot) -> FetchResult<'a> {
+    let content = inputs.content(SourceKind::Secret, &credentials_secret_name(&fleet.name_any())).await?;
+    Ok(content.and_then(|content| match content.secret_type.as_deref() {
+        Some(CREDENTIALS_TYPE) => Ok(content),
+        Some(_) | None => Err(UnresolvedReference::Protected),
+    }))
+}
+
+fn read_credentials(fleet: &AgentFleet, content: &SourceContent) -> Credentials {
+    let values = content.values.iter().map(|(key, value)| (&**key, &**value));
+    without_stalling(content.size(), || Credentials::from_data(&fleet.name_any(), values))
 }
 
 fn enrollment_faults(
@@ -423,7 +454,7 @@ fn needs_issuer(next: &CompilationResult, offer: &ObservedOffer) -> bool {
 }
 
 async fn apply(fleet: &AgentFleet, plan: AgentFleetPlan, context: &LeaderContext) -> Result<(), ReconcileError> {
-    let AgentFleetPlan { credentials, create, status, obsolete } = plan;
+    let AgentFleetPlan { credentials, create, status, history, obsolete } = plan;
     let Context { client, requests, .. } = &*context.replica;
     let key = ObjectKey::of(fleet);
     // The credentials that a revision refers to must exist before the revision is offered.
@@ -433,18 +464,22 @@ async fn apply(fleet: &AgentFleet, plan: AgentFleetPlan, context: &LeaderContext
         CredentialsSecretChange::Blocked(name) => return Err(ReconcileError::NotStored(name, NAME_TAKEN.into())),
     }
     // The revision must exist before the status names it, because replicas read it as soon as they see the name.
-    if let Some(secret) = create {
+    for secret in create {
         store_secret(&secret, context).await?;
     }
     if let Some(update) = status {
         context.fleets.mark_reported(&update_status(fleet, update, &context.replica).await?);
-    } else if !obsolete.is_empty() {
+    } else if history.is_some() || !obsolete.is_empty() {
         context.fleets.mark_reported(fleet);
-        // The preconditions of the deletions do not cover the fleet, so check that it is unchanged.
+        // The preconditions of the following writes do not cover the fleet, so check that it is unchanged.
         let fleets: Api<AgentFleet> = Api::namespaced(client.clone(), &key.namespace);
         if requests.send_after_pause(fleets.get(&key.name)).await?.resource_version() != fleet.resource_version() {
             return Err(RequestError::Conflict.into());
         }
+    }
+    // The history follows the status, so that a full quota cannot hold up a rollback.
+    if let Some(secret) = history {
+        store_secret(&secret, context).await?;
     }
     // The deletions come last, because the previous status may have named these Secrets.
     for (name, version) in obsolete {

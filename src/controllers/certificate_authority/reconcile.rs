@@ -5,7 +5,6 @@
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream};
-use jiff::Timestamp;
 use k8s_openapi::{
     NamespaceResourceScope,
     api::core::v1::{ConfigMap, Secret},
@@ -118,7 +117,7 @@ impl CaReconciler<'_> {
         // If a user has deleted a ConfigMap, the trust store still has its content.
         let trusted = published.as_ref().and_then(|config_map| TrustedAuthorities::read(config_map).ok());
         let trusted = trusted.or_else(|| trust.snapshot().authorities().cloned());
-        let now = Timestamp::now();
+        let now = opamp_server::now().wall;
         let plan = CaState::plan(secret.as_ref(), trusted.as_ref(), cluster.as_deref(), now);
         let CaState { authority, previous_authority, retired, trusted, secret_to_write } =
             plan.inspect_err(|_| self.set_signing_ca(None))?;
@@ -154,9 +153,9 @@ impl CaReconciler<'_> {
         ca: &SigningCa,
     ) -> Result<(), CaReconcileError> {
         let Some(names) = &self.context.server_names else { return Ok(()) };
-        if let Err(reason) = server_certificate::check(found.as_ref(), names, &ca.trusted, Timestamp::now()) {
+        if let Err(reason) = server_certificate::check(found.as_ref(), names, &ca.trusted, opamp_server::now().wall) {
             tracing::info!(?reason, "issuing a server certificate");
-            self.put(server_certificate::issue(found, names, &ca.authority, Timestamp::now())?).await?;
+            self.put(server_certificate::issue(found, names, &ca.authority, opamp_server::now().wall)?).await?;
         }
         Ok(())
     }
@@ -171,7 +170,7 @@ impl CaReconciler<'_> {
         // An empty list must not replace an invalid one: revoked certificates would become valid again.
         let read = |found| PublishedRevocations::read(found).or_else(|error| last_valid().ok_or(error));
         let stored = found.as_ref().map(read).transpose()?.or_else(last_valid);
-        let now = Timestamp::now();
+        let now = opamp_server::now().wall;
         let missing = |list: &_| RevocationPlanner { list, ca, now }.all_missing_entries(self.context);
         let list = plan_revocation_list(stored, missing, &ca.authority, retired, now)?;
         if missing(&list.revocations).iter().any(|entry| !list.revocations.has_room_for(entry.holder)) {
@@ -187,7 +186,7 @@ impl CaReconciler<'_> {
         let found: Option<ConfigMap> = self.get(OWNERS_NAME).await?;
         let stored = found.as_ref().map(|found| ClientCaOwners(found.data.clone().unwrap_or_default()));
         let mut owners = stored.unwrap_or_else(|| self.context.trust.snapshot().client_ca_owners.clone());
-        owners.record(&self.context.named_cas.borrow(), Timestamp::now());
+        owners.record(&self.context.named_cas.borrow(), opamp_server::now().wall);
         // Without entries, no ConfigMap is created.
         let data = Some(owners.0).filter(|data| !data.is_empty());
         self.publish(ConfigMap { data, ..config_map(OWNERS_NAME, &self.context.namespace, &[], &[]) }, found).await

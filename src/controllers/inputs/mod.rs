@@ -42,6 +42,7 @@ pub struct InputSnapshot {
     /// The objects whose changes trigger a reconcile. The values keep the content of sources in the cache.
     pub tracked: BTreeMap<InputKey, Option<Arc<Source>>>,
     sources: Arc<Sources>,
+    missed_changes: u64,
 }
 
 impl InputSnapshot {
@@ -53,7 +54,13 @@ impl InputSnapshot {
             references: BTreeSet::new(),
             tracked: BTreeMap::new(),
             sources: Arc::clone(sources),
+            missed_changes: sources.missed_changes.count(),
         }
+    }
+
+    /// Returns whether both snapshots are known to have the same content.
+    pub fn has_same_inputs(&self, other: &Self) -> bool {
+        self.versions == other.versions && self.missed_changes == other.missed_changes
     }
 
     /// Adds the sources that an object refers to as inputs.

@@ -26,7 +26,7 @@ use opamp_operator_core::{
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::watches::InputWatches;
+use super::watches::{InputWatches, MissedChanges};
 use crate::kubernetes::{ApiRequests, Kept, ObjectCache, RequestError, Watchable};
 
 /// One version of a ConfigMap or Secret.
@@ -59,6 +59,7 @@ pub struct Sources {
     requests: ApiRequests,
     budget: MemoryBudget,
     policy: Policy,
+    pub(super) missed_changes: MissedChanges,
 }
 
 impl Sources {
@@ -72,6 +73,7 @@ impl Sources {
             requests,
             budget: watches.budget().clone(),
             policy,
+            missed_changes: watches.missed_changes.clone(),
         }
     }
 

@@ -1,6 +1,12 @@
 //! Watches the inputs, and tells the controllers which object has changed.
 
-use std::future::ready;
+use std::{
+    future::ready,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use futures::StreamExt as _;
 use kube::{
@@ -35,11 +41,33 @@ pub struct InputWatches {
     /// Receives each created, changed or deleted object, after its cache was updated.
     pub changes: broadcast::Sender<InputKey>,
     pub tasks: JoinSet<()>,
+    pub missed_changes: MissedChanges,
+}
+
+/// Counts the changes that only a new list has shown. Among them may be a restore of etcd, after which a generation
+/// stands for another spec than before.
+#[derive(Clone, Default)]
+pub struct MissedChanges(Arc<AtomicU64>);
+
+impl MissedChanges {
+    pub fn count(&self) -> u64 {
+        self.0.load(Ordering::SeqCst)
+    }
+
+    fn record(&self) {
+        self.0.fetch_add(1, Ordering::SeqCst);
+    }
 }
 
 impl InputWatches {
     pub fn new(client: WatchClient, scope: Scope) -> Self {
-        Self { client, scope, changes: broadcast::Sender::new(CHANGE_CAPACITY), tasks: JoinSet::new() }
+        Self {
+            client,
+            scope,
+            changes: broadcast::Sender::new(CHANGE_CAPACITY),
+            tasks: JoinSet::new(),
+            missed_changes: MissedChanges::default(),
+        }
     }
 
     /// Returns the budget that pays for the inputs.
@@ -74,13 +102,18 @@ impl InputWatches {
         let (store, mut writer) = reflector::store::<K>();
         writer.apply_watcher_event(&Event::InitDone);
         let mut known = ObjectCache::new(self.scope.parts());
+        let missed_changes = self.missed_changes.clone();
         let apply = move |part: &WatchNamespace, event| {
+            let is_listed = matches!(event, Event::InitApply(_) | Event::InitDone);
             let insert = |object| decode(object).map(|object| writer.apply_watcher_event(&Event::Apply(object)));
             let changes = known.apply(part, event, insert);
             for deleted in changes.iter().filter(|change| known.get(&change.key).is_none()) {
                 if let Some(object) = writer.as_reader().get(&object_ref(&deleted.key)) {
                     writer.apply_watcher_event(&Event::Delete(K::clone(&object)));
                 }
+            }
+            if is_listed && !changes.is_empty() {
+                missed_changes.record();
             }
             (changes, known.is_complete())
         };

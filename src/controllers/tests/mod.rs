@@ -1,5 +1,4 @@
-//! Tests the controllers together, with an API server in memory and paused timers. The wall clock, which decides
-//! the deadlines of a rollout, is the real one; the core tests those with times as arguments.
+//! Tests the controllers together, with an API server in memory and paused timers.
 
 mod namespaces;
 mod pods;
@@ -177,7 +176,7 @@ fn locate(path: &str) -> [&str; 3] {
 fn short(Request { method, path, verb, body, .. }: &Request) -> String {
     let path = path.rsplit("/telemetry/").next().unwrap_or_default();
     let created = if *verb == Verb::Create { body["metadata"]["name"].as_str().unwrap_or_default() } else { "" };
-    let created: String = created.chars().take_while(|letter| !letter.is_ascii_digit()).collect();
+    let created = if created.starts_with("opamp-revision-") { "opamp-revision-" } else { created };
     if path.contains("events") { "event".into() } else { format!("{method} {path} {created}").trim().to_owned() }
 }
 
@@ -196,9 +195,10 @@ fn settings() -> Value {
 
 /// Returns a fleet whose members joined it a long time ago.
 fn fleet(generation: i64, settings: Option<&str>) -> Value {
-    let previous = json!({"phase": "Completed", "epoch": 1, "threshold": "All"});
+    let previous = json!({"phase": "Completed", "internal": {"epoch": 1, "threshold": "All"}});
     json!({"apiVersion": "opamp.dev/v1alpha1", "kind": "AgentFleet",
-        "metadata": {"name": "edge", "namespace": "telemetry", "uid": UID, "generation": generation},
+        "metadata": {"name": "edge", "namespace": "telemetry", "uid": UID, "generation": generation,
+            "creationTimestamp": "2020-01-01T00:00:00Z"},
         "spec": {"selector": {}, "connectionSettings": settings.map(|name| json!({"name": name})),
             "enrollment": {"methods": []}},
         "status": {"observedGeneration": -1, "rollout": previous}})

@@ -15,8 +15,13 @@ async fn remote_config_status_is_updated_after_its_fleets() {
     let mut edited = remote_config(2, &json!({"name": "a", "body": "second"}));
     edited["status"] = world.object(BASE)["status"].clone();
     world.apply(BASE, edited);
-    let order =
-        ["POST secrets opamp-revision-", "PATCH agentfleets/edge/status", "event", "PATCH remoteconfigs/base/status"];
+    let order = [
+        "POST secrets opamp-revision-",
+        "PATCH agentfleets/edge/status",
+        "event",
+        "PUT secrets/opamp-history-edge",
+        "PATCH remoteconfigs/base/status",
+    ];
     assert_eq!(world.run_for(Duration::from_secs(60)).await, order);
     assert_eq!(world.object(BASE)["status"]["observedGeneration"], 2);
 }
@@ -71,7 +76,7 @@ async fn reports_and_retries_failed_revision_writes() {
     assert_eq!(world.conditions(BASE), ["Ready=False RollingOut", "Reconciling=True RollingOut"]);
     forbidden.remove();
     world.run_for(Duration::from_secs(35)).await;
-    assert_eq!(world.conditions(FLEET), ["Ready=True Completed"]);
+    assert_eq!(world.conditions(FLEET), ["Ready=True Untried"]);
     assert_eq!(world.conditions(BASE), ["Ready=True Valid"]);
 }
 

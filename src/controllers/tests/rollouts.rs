@@ -32,9 +32,9 @@ async fn updated() -> (World, Value) {
 async fn argo_2117_patch_of_the_previous_leader_conflicts() {
     let (world, first) = updated().await;
     let stale: AgentFleet = serde_json::from_value(first).unwrap();
-    let result = patch_status(&world.context.client, &stale, json!({"rollout": {"threshold": "0x0"}})).await;
+    let result = patch_status(&world.context.client, &stale, json!({"rollout": {"phase": "Halted"}})).await;
     assert!(RequestError::from(result.unwrap_err()).is_outdated());
-    assert_eq!(world.status(FLEET)["rollout"]["threshold"], "All");
+    assert_eq!(world.status(FLEET)["rollout"]["phase"], "Completed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -46,7 +46,7 @@ async fn pinned_fleet_offers_a_kept_revision_whatever_its_inputs_are() {
     edit(&world, BASE, "files", json!([{"name": "a", "body": "third"}])).await;
     assert_eq!(world.conditions(BASE)[0], "Ready=False RollingOut", "no agent gets these files");
     edit(&world, FLEET, "remoteConfigs", json!([{"name": "missing"}])).await;
-    assert_eq!(world.conditions(FLEET), ["Ready=True Completed"]);
+    assert_eq!(world.conditions(FLEET), ["Ready=True Untried"]);
     assert_eq!(world.status(FLEET)["currentRevision"], first["status"]["currentRevision"]);
     assert_eq!(world.run_for(Duration::from_secs(60)).await, [""; 0]);
 }
@@ -59,7 +59,7 @@ async fn rollback_does_not_wait_for_the_interval_after_a_write_of_counters() {
     edit(&world, BASE, "files", json!([{"name": "a", "body": "bad"}])).await;
     let (status, mut agent) = (world.status(FLEET), member(1));
     agent["status"]["revision"] =
-        json!({"hash": status["updateRevision"], "fleetUID": UID, "epoch": status["rollout"]["epoch"]});
+        json!({"hash": status["updateRevision"], "fleetUID": UID, "epoch": status["rollout"]["internal"]["epoch"]});
     for (version, mut agent) in [("2", agent.clone()), ("3", with(agent, 2, "False", "ConfigFailed"))] {
         agent["metadata"]["resourceVersion"] = json!(version);
         world.context.agents.relist([agent]);
@@ -94,7 +94,7 @@ async fn rolling_out() -> World {
 
 fn abort(world: &World) {
     let mut aborted = world.object(FLEET);
-    let command = format!("abort-{}", aborted["status"]["rollout"]["attempt"]);
+    let command = format!("abort-{}", aborted["status"]["rollout"]["attempt"].as_str().unwrap());
     aborted["metadata"]["annotations"] = json!({"opamp.dev/rollout": command});
     world.apply(FLEET, aborted);
 }
@@ -103,7 +103,7 @@ fn refuse_and_exit(world: &World) {
     let status = world.status(FLEET);
     let mut agent = with(with(member(1), 2, "False", "ConfigFailed"), 1, "False", "ConnectionClosed");
     agent["status"]["revision"] =
-        json!({"hash": status["updateRevision"], "fleetUID": UID, "epoch": status["rollout"]["epoch"]});
+        json!({"hash": status["updateRevision"], "fleetUID": UID, "epoch": status["rollout"]["internal"]["epoch"]});
     agent["metadata"]["resourceVersion"] = json!("2");
     world.context.agents.relist([agent]);
 }

@@ -225,7 +225,7 @@ async fn remote_config_follows_a_fleet_whose_status_stays_the_same() {
 
 #[tokio::test(start_paused = true)]
 async fn rollback_checks_the_content_of_the_stored_revision() {
-    for (is_forged, expected) in [(false, "Ready=True Completed"), (true, "Ready=False StorageFailed")] {
+    for (is_forged, expected) in [(false, "Ready=True Untried"), (true, "Ready=False StorageFailed")] {
         let world = with_fleet().await;
         let first = world.status(FLEET)["currentRevision"].clone();
         let mut secret = only_revision(&world);

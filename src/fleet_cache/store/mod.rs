@@ -20,7 +20,7 @@ use opamp_operator_core::{
         offers::remote_config::LoadedRevision,
     },
     revisions::{
-        credentials::{Credentials, credentials_secret_name},
+        credentials::{CREDENTIALS_PREFIX, Credentials, credentials_secret_name},
         revision_secret::revision_secret_name,
     },
 };
@@ -37,7 +37,7 @@ pub type GuardedFleet = DeserializeGuard<AgentFleet>;
 pub struct RevisionKey {
     /// The fleet whose status references the revision.
     pub fleet: ObjectKey,
-    /// The UID of the fleet. A recreated fleet with the same name has different revisions.
+    /// The UID of the fleet, so that a late read does not reach a fleet that was created again.
     pub fleet_uid: String,
     /// The first 10 hexadecimal digits of the revision's hash.
     pub short_hash: String,
@@ -47,7 +47,7 @@ impl RevisionKey {
     /// Returns the name of the Secret that holds the revision, in the fleet's namespace.
     #[must_use]
     pub fn secret_name(&self) -> String {
-        revision_secret_name(&self.fleet_uid, &self.short_hash)
+        revision_secret_name(&self.fleet.name, &self.short_hash)
     }
 }
 
@@ -132,20 +132,16 @@ impl FleetStore {
     }
 
     fn update_fleets_of(&mut self, secret: &ObjectKey) {
-        let uses_secret = |(key, stored): &(&ObjectKey, &StoredFleet)| {
-            key.namespace == secret.namespace && credentials_secret_name(&stored.entry.uid) == secret.name
-        };
-        let fleets: Vec<_> = self.fleets.iter().filter(uses_secret).map(|(key, _)| key.clone()).collect();
-        for fleet in fleets {
-            self.update_credentials(&fleet);
+        if let Some(fleet) = secret.name.strip_prefix(CREDENTIALS_PREFIX) {
+            self.update_credentials(&ObjectKey::new(&*secret.namespace, fleet));
         }
     }
 
     fn update_credentials(&mut self, fleet: &ObjectKey) {
         let Some(stored) = self.fleets.get_mut(fleet) else { return };
-        let secret = ObjectKey::new(&*fleet.namespace, credentials_secret_name(&stored.entry.uid));
+        let secret = ObjectKey::new(&*fleet.namespace, credentials_secret_name(&fleet.name));
         let Some(StoredCredentials::Loaded(credentials)) = self.credentials.get(&secret) else { return };
-        if credentials.owner() == stored.entry.uid && Some(credentials) != stored.entry.credentials.as_ref() {
+        if Some(credentials) != stored.entry.credentials.as_ref() {
             Arc::make_mut(&mut stored.entry).credentials = Some(Arc::clone(credentials));
             self.changed = true;
         }
@@ -240,7 +236,7 @@ impl StoredFleet {
         let fleet = fleet.0.ok()?;
         Some(Self {
             entry: Arc::new(FleetEntry::new(&fleet, Offering::NotLoaded)?),
-            referenced: RevisionReferences::of(fleet.status.as_ref()),
+            referenced: RevisionReferences::of(&fleet),
             object: Arc::new(fleet),
             loaded: BTreeMap::new(),
         })
@@ -278,7 +274,8 @@ impl StoredFleet {
                 attempt: attempt.clone(),
             }),
             (None, _) | (_, None) => match &self.entry.offering {
-                previous @ Offering::Revisions(_) => previous.clone(),
+                // The decision that this replica cannot follow yet may be a rollback.
+                Offering::Revisions(previous) => Offering::Revisions(previous.stopped()),
                 Offering::NoRevision | Offering::NotLoaded => Offering::NotLoaded,
             },
         };
@@ -295,13 +292,12 @@ fn is_deleted(fleet: &GuardedFleet) -> bool {
     fleet.meta().deletion_timestamp.is_some()
 }
 
-/// Reads the credentials in a Secret, and pays for them. If the Secret is invalid, logs a warning and returns `None`, so
-/// that the previous credentials stay in use.
+/// Reads the credentials in a Secret, and pays for them. Returns `None` if the Secret has another name.
 fn load_credentials(secret: Secret, budget: &MemoryBudget) -> Option<StoredCredentials> {
     let key = ObjectKey::of(&secret);
     let secret_bytes = secret.data.iter().flatten().map(|(_, value)| value.0.len()).sum();
     let Some(credentials) = without_stalling(secret_bytes, || Credentials::from_secret(&secret)) else {
-        tracing::warn!(secret = %key, "no AgentFleet owns the Secret; keeping the previous credentials");
+        tracing::debug!(secret = %key, "ignoring a Secret whose name belongs to no fleet");
         return None;
     };
     let bytes = credentials.memory_bytes();

@@ -37,7 +37,7 @@ fn fleet(version: u64, status: &Value) -> AgentFleet {
 
 fn offering(current: &str, epoch: i64) -> Value {
     json!({"currentRevision": short(current), "updateRevision": short(current),
-        "rollout": {"phase": "Completed", "epoch": epoch, "threshold": "All"}})
+        "rollout": {"phase": "Completed", "internal": {"epoch": epoch, "threshold": "All"}}})
 }
 
 fn guard(fleet: AgentFleet) -> GuardedFleet {
@@ -63,7 +63,7 @@ fn fleet_store_requests_a_missing_revision_then_serves_it() {
     store.apply(&None, Event::Apply(guard(fleet(1, &offering("one", 1)))));
     let missing = store.missing();
     let secret = missing.first().unwrap();
-    assert_eq!(secret.secret_name(), format!("opamp-revision-uid1-{}", short("one")));
+    assert_eq!(secret.secret_name(), format!("opamp-revision-edge-{}", short("one")));
     assert_eq!(served(&store), None);
     insert(&mut store, "one").unwrap();
     assert_eq!(served(&store), Some((loaded("one").hash(), 1)));
@@ -174,7 +174,7 @@ fn rollout_of_a_newer_version_offers_the_current_revision() {
     let record =
         json!({"hash": loaded("two").hash().to_string(), "createdAt": "2026-01-01T00:00:00Z", "outcome": "New"});
     let status = json!({"currentRevision": short("one"), "updateRevision": short("two"), "revisions": [record],
-        "rollout": {"phase": "New", "epoch": 2, "threshold": "half"}});
+        "rollout": {"phase": "New", "internal": {"epoch": 2, "threshold": "half"}}});
     store.apply(&None, Event::Apply(guard(fleet(1, &status))));
     insert(&mut store, "one").unwrap();
     insert(&mut store, "two").unwrap();
@@ -208,7 +208,7 @@ fn delayed_watch_does_not_undo_a_refresh() {
 
 fn credentials_of(owner: &str, version: u64, value: &'static str) -> Secret {
     let mut owner_fleet = fleet(1, &json!(null));
-    owner_fleet.metadata.uid = Some(owner.into());
+    owner_fleet.metadata.name = Some(owner.into());
     let reference = SourceReference::secret("edge-token", "header");
     let value = Credential { kind: CredentialKind::Value, value: value.into() };
     let values = BTreeMap::from([(reference.clone(), value)]);
@@ -232,7 +232,7 @@ fn fleet_gets_its_credentials_in_any_event_order() {
             store.apply(&None, Event::Apply(guard(fleet(1, &json!(null)))));
             store.take_changes();
         }
-        store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 1, "one")));
+        store.apply_credentials(&None, Event::Apply(credentials_of("edge", 1, "one")));
         store.apply(&None, Event::Apply(guard(fleet(2, &json!(null)))));
         assert_eq!(token(&store).as_deref(), Some("one"));
         assert!(store.take_changes().is_some());
@@ -243,30 +243,23 @@ fn fleet_gets_its_credentials_in_any_event_order() {
 fn detects_rotated_credentials_and_ignores_equal_ones() {
     let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(1, &json!(null)))));
-    store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 1, "one")));
+    store.apply_credentials(&None, Event::Apply(credentials_of("edge", 1, "one")));
     store.take_changes();
-    store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 2, "one")));
+    store.apply_credentials(&None, Event::Apply(credentials_of("edge", 2, "one")));
     assert!(store.take_changes().is_none());
-    store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 3, "two")));
+    store.apply_credentials(&None, Event::Apply(credentials_of("edge", 3, "two")));
     assert_eq!((token(&store).as_deref(), store.take_changes().is_some()), (Some("two"), true));
 }
 
 #[test]
-fn deleted_or_invalid_credentials_secret_keeps_the_previous_values() {
+fn deleted_credentials_secret_keeps_the_previous_values() {
     let mut store = FleetStore::new(&[None], MemoryBudget::unlimited());
     store.apply(&None, Event::Apply(guard(fleet(1, &json!(null)))));
-    store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 1, "one")));
-    let mut ownerless = credentials_of("uid-1", 2, "two");
-    ownerless.metadata.owner_references = None;
-    store.apply_credentials(&None, Event::Apply(ownerless));
-    assert_eq!(token(&store).as_deref(), Some("one"), "no owner");
-    store.apply_credentials(&None, Event::Delete(credentials_of("uid-1", 3, "one")));
+    store.apply_credentials(&None, Event::Apply(credentials_of("edge", 1, "one")));
+    store.apply_credentials(&None, Event::Delete(credentials_of("edge", 3, "one")));
     store.apply(&None, Event::Apply(guard(fleet(2, &json!(null)))));
     assert_eq!(token(&store).as_deref(), Some("one"), "deleted");
-    // The UIDs differ only in characters that are not part of the Secret's name.
-    let mut other = credentials_of("uid-1", 4, "two");
-    other.metadata.owner_references.as_mut().unwrap()[0].uid = "uid-1-of-another".into();
-    store.apply_credentials(&None, Event::Apply(other));
+    store.apply_credentials(&None, Event::Apply(credentials_of("core", 4, "two")));
     assert_eq!(token(&store).as_deref(), Some("one"), "another fleet's");
 }
 
@@ -289,11 +282,11 @@ fn credentials_that_did_not_fit_are_loaded_once_there_is_room() {
     let budget = MemoryBudget::new(1 << 20);
     let mut store = FleetStore::new(&[None], budget.clone());
     store.apply(&None, Event::Apply(guard(fleet(1, &json!(null)))));
-    store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 1, "one")));
+    store.apply_credentials(&None, Event::Apply(credentials_of("edge", 1, "one")));
     store.take_changes();
     let mut others = budget.account(ShareKey::default()).empty();
     others.record(1 << 20);
-    store.apply_credentials(&None, Event::Apply(credentials_of("uid-1", 2, "two")));
+    store.apply_credentials(&None, Event::Apply(credentials_of("edge", 2, "two")));
     assert!(!store.retry_credentials());
     assert_eq!(token(&store).as_deref(), Some("one"));
     drop(others);

@@ -5,7 +5,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use jiff::Timestamp;
 use k8s_openapi::{api::coordination::v1::Lease, apimachinery::pkg::apis::meta::v1::MicroTime};
 use kube::{
     Api, ResourceExt,
@@ -133,7 +132,7 @@ impl LeaseLock {
 
     /// Returns the Lease with this process as its holder. Keeps the labels and annotations that others have added.
     fn renewed(&self, mut lease: Lease) -> Lease {
-        let now = MicroTime(Timestamp::now());
+        let now = MicroTime(opamp_server::now().wall);
         let me = self.me.to_string();
         lease.metadata.name = Some(self.name.clone());
         lease.labels_mut().extend(self.labels.clone());

@@ -21,7 +21,7 @@ mod tests;
 
 pub use heartbeat::ReplicaLease;
 pub use holder_identity::HolderIdentity;
-pub use leader_election::{Election, Leadership};
+pub use leader_election::{Election, LEADER_LEASE, Leadership};
 pub use other_operators::warn_of_others;
 pub use replica_liveness::{KnownReplica, ReplicaLiveness};
 

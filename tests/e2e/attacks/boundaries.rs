@@ -52,7 +52,7 @@ async fn service_account_cannot_claim_a_fleet_that_lists_another() {
     let world = World::begin("listed-accounts").await;
     for name in ["pods", "gateways"] {
         world.apply_account_fleet(name);
-        world.scenario.condition((Kind::Fleet, name), ("Ready", "True", "Completed"), SOON).await;
+        world.scenario.fleet_is_ready(name, SOON).await;
     }
     let pod = world.caller().bearer(&world.account_token("pods"));
     for (claimed, expected) in [("pods", true), ("gateways", false)] {

@@ -149,7 +149,7 @@ async fn long_error_text_costs_little_and_confirms_no_secret_of_another_fleet() 
         vault["spec"]["enrollment"] = json!({"methods": ["EnrollmentToken"]});
         world.scenario.apply(&[remote_config(&name).file_from_secret("a", &name, "value").build(), vault]);
     }
-    world.scenario.condition((Kind::Fleet, "vault-19"), ("Ready", "True", "Completed"), SOON).await;
+    world.scenario.fleet_is_ready("vault-19", SOON).await;
     let unhealthy = |uid: &_, last_error| {
         let health = Some(ComponentHealth { last_error, ..ComponentHealth::default() });
         AgentToServer { health, ..full_report(uid, "edge") }.encode_to_vec()

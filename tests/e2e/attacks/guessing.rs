@@ -6,7 +6,6 @@ use futures::{StreamExt as _, stream};
 
 use super::{SOON, TOKEN, World, keep_alive, report, try_both};
 use crate::harness::{
-    Kind,
     caller::{BOTH, Outcome},
     scripted::{full_report, new_uid},
 };
@@ -60,7 +59,7 @@ async fn forged_tokens_do_not_lock_out_a_service_account_behind_the_same_address
     let world = World::begin("forged-accounts").await;
     world.apply_account_fleet("pods");
     let (gateway, forged) = (world.caller(), world.account_token("pods"));
-    world.scenario.condition((Kind::Fleet, "pods"), ("Ready", "True", "Completed"), SOON).await;
+    world.scenario.fleet_is_ready("pods", SOON).await;
     for round in 0..3 {
         // Each round has a token that the operator has never seen.
         let genuine = world.caller().beside(&gateway).bearer(&world.account_token("pods"));

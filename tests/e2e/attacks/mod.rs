@@ -71,7 +71,7 @@ impl World {
                 },
             }),
         ]);
-        scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+        scenario.fleet_is_ready("edge", SOON).await;
         let world = Self { scenario, operator, ca };
         world.served("the world has begun").await;
         world

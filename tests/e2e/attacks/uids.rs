@@ -68,7 +68,7 @@ async fn client_with_the_uid_of_a_polling_agent_needs_its_own_approval() {
     let world = World::begin("copied-uid").await;
     let certificates = json!({"duration": "1h", "renewBefore": "20m"});
     apply_fleet(&world.scenario, &world.operator.websocket(), "Manual", &certificates);
-    world.scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
+    world.scenario.fleet_is_ready("edge", SOON).await;
     let (uid, agent, numbers) = (new_uid(), world.caller().bearer(TOKEN), AtomicU64::new(2));
     let poll = async |message: &AgentToServer| match agent.says(message, Transport::Http).await {
         Outcome::Answered(answer) => answer,

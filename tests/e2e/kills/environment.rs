@@ -126,6 +126,7 @@ impl KillEnvironment {
                 "opamp.dev/enrollment-token",
                 "opamp.dev/revision",
                 "opamp.dev/credentials",
+                "opamp.dev/history",
                 // The CA of an issuer that people have set up.
                 "kubernetes.io/tls",
             ];

@@ -33,3 +33,4 @@ pub use kind::Kind;
 pub use request::{Request, Verb};
 pub use rule::{Reaction, Rule};
 pub use server::ApiServer;
+pub use store::Snapshot;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use kube::Client;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -10,7 +11,7 @@ use serde_json::Value;
 use crate::{
     Kind, Reaction, Request, Rule,
     rule::Rules,
-    store::{Key, Store},
+    store::{Key, Snapshot, Store},
     write::complete,
 };
 
@@ -108,6 +109,29 @@ impl ApiServer {
     /// Forgets all past versions. Every open watch ends with status 410, so its client must list again.
     pub fn compact(&self) {
         self.store.lock().compact();
+    }
+
+    /// Returns the version of the last write.
+    #[must_use]
+    pub fn version(&self) -> u64 {
+        self.store.lock().version()
+    }
+
+    /// Returns a backup of etcd.
+    #[must_use]
+    pub fn snapshot(&self) -> Snapshot {
+        self.store.lock().snapshot()
+    }
+
+    /// Restores etcd as Kubernetes recommends, with `--bump-revision` and `--mark-compacted`: the objects have their old
+    /// versions, no version is used a second time, and every open watch ends with status 410.
+    pub fn restore(&self, snapshot: Snapshot) {
+        self.store.lock().restore(snapshot);
+    }
+
+    /// Sets the server's clock, which then stands still. It shows in the metadata of objects, and in the header `Date`.
+    pub fn set_time(&self, time: Timestamp) {
+        self.store.lock().time = Some(time);
     }
 
     /// Adds a rule. It sees each request, and returns `None` to let it pass.

@@ -10,8 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream};
+use http::header::DATE;
 use http_body_util::{BodyExt as _, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::Frame;
+use jiff::fmt::rfc2822::DateTimePrinter;
 use kube::client::Body;
 use serde::Serialize;
 use serde_json::Value;
@@ -56,7 +58,12 @@ impl ApiServer {
             }
             next_rule = rule + 1;
         }
-        Ok(self.process(request).unwrap_or_else(reject))
+        let mut response = self.process(request).unwrap_or_else(reject);
+        if let Some(time) = self.store.lock().time {
+            let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&time).expect("the year has four digits");
+            response.headers_mut().insert(DATE, date.try_into().expect("a date is ASCII"));
+        }
+        Ok(response)
     }
 
     fn process(&self, request: Request) -> Result<Response, Failure> {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use jiff::Timestamp;
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -29,6 +30,10 @@ pub(crate) struct Change {
     pub(crate) after: Option<Arc<Value>>,
 }
 
+/// All objects at one moment, with their versions.
+#[derive(Clone)]
+pub struct Snapshot(BTreeMap<Key, Arc<Value>>);
+
 /// The objects of all kinds. They share one sequence of versions.
 pub(crate) struct Store {
     objects: BTreeMap<Key, Arc<Value>>,
@@ -37,12 +42,20 @@ pub(crate) struct Store {
     /// All changes after `compacted_version`, in order.
     history: Vec<Change>,
     compacted_version: u64,
+    /// `None`: the server uses the time of the system.
+    pub(crate) time: Option<Timestamp>,
 }
 
 impl Store {
     pub(crate) fn new() -> Self {
         // In a request, version 0 means "any version".
-        Self { objects: BTreeMap::new(), version: watch::Sender::new(1), history: Vec::new(), compacted_version: 1 }
+        Self {
+            objects: BTreeMap::new(),
+            version: watch::Sender::new(1),
+            history: Vec::new(),
+            compacted_version: 1,
+            time: None,
+        }
     }
 
     pub(crate) fn version(&self) -> u64 {
@@ -110,6 +123,15 @@ impl Store {
     pub(crate) fn compact(&mut self) {
         self.compacted_version = self.next_version();
         self.history.clear();
+    }
+
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        Snapshot(self.objects.clone())
+    }
+
+    pub(crate) fn restore(&mut self, snapshot: Snapshot) {
+        self.objects = snapshot.0;
+        self.compact();
     }
 
     fn next_version(&mut self) -> u64 {

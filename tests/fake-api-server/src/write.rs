@@ -59,7 +59,7 @@ pub(crate) fn delete(request: &Request, kind: &Kind, store: &mut Store) -> Resul
         return Ok(request.present(&stored));
     }
     let mut object = Value::clone(&stored);
-    object["metadata"]["deletionTimestamp"] = now();
+    object["metadata"]["deletionTimestamp"] = now(store);
     if kind.is_custom {
         object["metadata"]["generation"] = (generation(&stored) + 1).into();
     }
@@ -141,7 +141,7 @@ pub(crate) fn complete(object: &mut Value, key: &Key, kind: &Kind, store: &Store
     }
     // The first digits differ, because the operator shortens a uid to them.
     let new_uid = format!("{:08x}-0000-4000-8000-000000000000", store.version());
-    for (field, new_value) in [("uid", new_uid.into()), ("creationTimestamp", now())] {
+    for (field, new_value) in [("uid", new_uid.into()), ("creationTimestamp", now(store))] {
         if metadata[field].is_null() {
             metadata[field] = stored["metadata"].get(field).cloned().unwrap_or(new_value);
         }
@@ -190,7 +190,7 @@ fn secret_type(secret: &Value) -> &str {
     secret["type"].as_str().unwrap_or("Opaque")
 }
 
-/// Returns the time of the system in whole seconds, as Kubernetes stores it.
-fn now() -> Value {
-    format!("{:.0}", Timestamp::now()).into()
+/// Returns the time in whole seconds, as Kubernetes stores it.
+fn now(store: &Store) -> Value {
+    format!("{:.0}", store.time.unwrap_or_else(Timestamp::now)).into()
 }

@@ -140,7 +140,7 @@ async fn add_members_without_object(change: &mut ClusterChange, cluster: &Cluste
 /// Adds the offered and the pinned revisions. The forecast makes an assumption about those that are missing.
 pub(super) async fn revisions(change: &mut ClusterChange, cluster: &Cluster<'_>) -> Result<()> {
     for FleetEdit { after: fleet, .. } in &change.fleets {
-        for hash in RevisionReferences::of(fleet.status.as_ref()).distinct().chain(&fleet.spec.revision) {
+        for hash in RevisionReferences::of(fleet).distinct().chain(&fleet.spec.revision) {
             match permitted(load(hash, fleet, cluster).await) {
                 Err(error) if error.is::<kube::Error>() => return Err(error),
                 loaded => change.revisions.extend(loaded.unwrap_or_default()),

@@ -197,7 +197,8 @@ fn considers_a_running_or_stopped_rollout() {
     cluster.expect(&[base(OLD)], 0, &["  0 agents get"]);
     cluster.expect(&[base("a: 1")], 0, &["is a Secret that you cannot read; the plan assumes", "20 agents get a new"]);
     cluster.revisions = started.revisions.unwrap().into();
-    cluster.objects[0]["status"]["rollout"] = json!({"phase": "Progressing", "threshold": "All", "epoch": 7});
+    cluster.objects[0]["status"]["rollout"] =
+        json!({"phase": "Progressing", "internal": {"threshold": "All", "epoch": 7}});
     cluster.expect(&[base("a: 1")], 0, &["20 agents get an existing revision", "first step: 1 agent"]);
 }
 
@@ -247,12 +248,12 @@ fn settings_reach_the_agents_that_accept_them() {
     let edge = with(fleet("edge"), "spec connectionSettings name", json!("own"));
     let mut cluster = ClusterInMemory::running(&[edge, base(OLD), settings("https://a/v1/logs"), secret("canary-1")]);
     cluster.agents[0]["status"]["capabilities"] = json!(["ReportsOwnLogs"]);
-    cluster.expect(&[secret("canary-2")], 0, &["Secret backend reaches agents at once"]);
+    cluster.expect(&[secret("canary-2")], 0, &["1 agent gets only new settings", "only step: 1 agent"]);
     cluster.expect(&[secret("canary\n")], 1, &["error: ConnectionSettings own: header A"]);
     cluster.objects.pop();
     cluster.unreadable.insert((SourceKind::Secret, "backend".into()));
     cluster.expect(&[settings("https://b/v1/logs")], 0, &["1 agent gets only new settings", "logs → https://b"]);
-    cluster.expect(&[secret("canary-1")], 0, &["Secret backend: you may not get it", "0 fleets affected"]);
+    cluster.expect(&[secret("canary-1")], 0, &["Secret backend: you may not get it", "  0 agents get"]);
 }
 
 #[test]

@@ -40,6 +40,8 @@ pub(crate) enum RolloutSubcommand {
     Abort(FleetArgument),
     /// Start again at the first step.
     Retry(FleetArgument),
+    /// Roll out only the new values of Secrets, in steps, although the fleet is frozen or pinned, or an edit has failed.
+    Rotate(FleetArgument),
     /// Pin the fleet to the revision before the last change.
     Undo {
         /// The name of the fleet.
@@ -59,7 +61,7 @@ pub(crate) struct FleetArgument {
 }
 
 pub(crate) async fn run(command: &RolloutSubcommand, cluster: &Cluster<'_>) -> Result<ExitCode> {
-    use RolloutSubcommand::{Abort, Continue, History, Pause, Promote, Resume, Retry, Status, Undo, Unpin};
+    use RolloutSubcommand::{Abort, Continue, History, Pause, Promote, Resume, Retry, Rotate, Status, Undo, Unpin};
     let (name, done, decide): (_, _, FleetPatch<'_>) = match command {
         Status(arguments) => return follow::run(arguments, cluster).await,
         History(it) => {
@@ -72,6 +74,7 @@ pub(crate) async fn run(command: &RolloutSubcommand, cluster: &Cluster<'_>) -> R
         Promote(it) => (&it.fleet, "promoted", &|fleet| annotate(RolloutVerb::Promote, fleet)),
         Abort(it) => (&it.fleet, "aborted", &|fleet| annotate(RolloutVerb::Abort, fleet)),
         Retry(it) => (&it.fleet, "retried", &|fleet| annotate(RolloutVerb::Retry, fleet)),
+        Rotate(it) => (&it.fleet, "rotated", &|fleet| annotate(RolloutVerb::Rotate, fleet)),
         Undo { fleet, to_revision } => (fleet, "rolled back", &move |fleet| undo(to_revision.as_deref(), fleet)),
         Unpin(it) => (&it.fleet, "unpinned", &|_| Ok(json!({"spec": {"revision": null}}))),
     };

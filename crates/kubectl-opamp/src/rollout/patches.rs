@@ -9,6 +9,7 @@ use opamp_operator_api::{
     freeze::Freeze,
     rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutPhase, RolloutStatus, RolloutVerb},
 };
+use opamp_operator_core::rollout::requests::{self, Obstacle, check_command};
 use serde_json::{Value, json};
 
 use crate::{
@@ -25,41 +26,44 @@ pub(super) fn annotate(verb: RolloutVerb, fleet: &AgentFleet) -> Result<Value> {
 }
 
 pub(super) fn continue_step(fleet: &AgentFleet) -> Result<Value> {
-    annotate(RolloutVerb::Continue(rollout_of(fleet).step_number()), fleet)
+    annotate(RolloutVerb::Continue(rollout_of(fleet).step), fleet)
 }
 
 /// Returns the command that the operator has yet to carry out. An annotation does not change `metadata.generation`.
 pub(super) fn pending_command(fleet: &AgentFleet) -> Option<RolloutCommand> {
-    let annotated: RolloutCommand = fleet.annotations().get(ROLLOUT_ANNOTATION)?.parse().ok()?;
-    command(annotated.verb, fleet).ok().filter(|possible| *possible == annotated)
+    Some(rollout_of(fleet).command(requests::pending_command(fleet, Timestamp::now())?))
 }
 
 fn command(verb: RolloutVerb, fleet: &AgentFleet) -> Result<RolloutCommand> {
-    use RolloutPhase::{Completed, Halted, Progressing, RolledBack};
-    let (rollout, name) = (rollout_of(fleet), fleet.name_any());
-    match (rollout.phase, verb) {
-        (Completed, _) => {
-            bail!("fleet {name} has no rollout in progress; see: kubectl opamp rollout history {}", as_arguments(fleet))
-        }
-        (RolledBack, RolloutVerb::Abort | RolloutVerb::Continue(_)) => {
-            bail!(
-                "fleet {name} is already rolled back; to start again: kubectl opamp rollout retry {}",
-                as_arguments(fleet)
-            )
-        }
-        (Progressing | Halted, RolloutVerb::Promote) if rollout.at_once => {
-            bail!("fleet {name} already offers the update to all agents")
-        }
-        (_, RolloutVerb::Continue(step)) if step != rollout.step_number() => {
-            bail!("fleet {name} has passed step {step}")
-        }
-        (_, RolloutVerb::Abort) => {}
-        (_, RolloutVerb::Continue(_) | RolloutVerb::Promote | RolloutVerb::Retry) => ensure_not_paused(fleet)?,
+    let rollout = rollout_of(fleet);
+    if let Err(obstacle) = check_command(verb, fleet, &rollout, Timestamp::now()) {
+        bail!(explain(obstacle, fleet));
     }
-    if verb.starts_attempt(rollout.phase) {
-        ensure_not_frozen(fleet)?;
+    let has_waiting_secrets = fleet.status.as_ref().is_some_and(|status| !status.waiting_secrets.is_empty());
+    ensure!(
+        verb != RolloutVerb::Rotate || has_waiting_secrets,
+        "no Secret waits in fleet {}: its agents are offered the present values",
+        fleet.name_any()
+    );
+    Ok(rollout.command(verb))
+}
+
+fn explain(obstacle: Obstacle, fleet: &AgentFleet) -> String {
+    let name = fleet.name_any();
+    let run = |command| format!("kubectl opamp {command} {}", as_arguments(fleet));
+    match obstacle {
+        Obstacle::NoRollout => format!("fleet {name} has no rollout in progress; see: {}", run("rollout history")),
+        Obstacle::RolledBack => {
+            format!("fleet {name} is already rolled back; to start again: {}", run("rollout retry"))
+        }
+        Obstacle::AtOnce => format!("fleet {name} already offers the update to all agents"),
+        Obstacle::OtherStep => format!("fleet {name} has passed that step"),
+        Obstacle::Progressing => {
+            format!("fleet {name} has a rollout in progress; wait for its end, or first run: {}", run("rollout abort"))
+        }
+        Obstacle::Paused => format!("the rollout is paused; first run: {}", run("rollout resume")),
+        Obstacle::Frozen(freeze) => format!("{freeze}; first run: {}", run("unfreeze")),
     }
-    Ok(RolloutCommand { verb, attempt: rollout.attempt })
 }
 
 pub(super) fn undo(revision: Option<&str>, fleet: &AgentFleet) -> Result<Value> {
@@ -77,25 +81,12 @@ pub(super) fn undo(revision: Option<&str>, fleet: &AgentFleet) -> Result<Value> 
     let revision =
         revision.with_context(|| format!("fleet {} keeps no earlier completed revision", fleet.name_any()))?;
     if Some(revision) != current {
-        ensure_not_paused(fleet)?;
+        ensure!(!fleet.spec.rollout.paused, explain(Obstacle::Paused, fleet));
         let mut records = fleet.status.iter().flat_map(|status| &status.revisions);
-        if !records.any(|it| it.hash.starts_with(revision) && it.outcome == RevisionOutcome::Completed) {
-            ensure_not_frozen(fleet)?;
+        let is_completed = records.any(|it| it.hash.starts_with(revision) && it.outcome == RevisionOutcome::Completed);
+        if !is_completed && let Some(freeze) = Freeze::of(fleet, Timestamp::now()) {
+            bail!(explain(Obstacle::Frozen(freeze), fleet));
         }
     }
     Ok(json!({"spec": {"revision": revision}}))
-}
-
-fn ensure_not_paused(fleet: &AgentFleet) -> Result<()> {
-    ensure!(
-        !fleet.spec.rollout.paused,
-        "the rollout is paused; first run: kubectl opamp rollout resume {}",
-        as_arguments(fleet)
-    );
-    Ok(())
-}
-
-fn ensure_not_frozen(fleet: &AgentFleet) -> Result<()> {
-    let Some(freeze) = Freeze::of(fleet, Timestamp::now()) else { return Ok(()) };
-    bail!("{freeze}; first run: kubectl opamp unfreeze {}", as_arguments(fleet))
 }

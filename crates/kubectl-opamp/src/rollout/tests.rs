@@ -6,14 +6,14 @@ use serde_json::from_value;
 use super::*;
 use crate::tests::{assert_contains, fleet};
 
-/// A fleet in step 2 of attempt 14.
+/// A fleet in step 3 of its attempt.
 fn rolling(phase: &str, reason: &str) -> AgentFleet {
     let mut fleet = fleet(reason);
     let status = fleet.status.as_mut().unwrap();
     let rollout = json!({
-        "phase": phase, "attempt": 14, "epoch": 16, "threshold": "0x19", "step": "3/5",
+        "phase": phase, "attempt": "77aa0e1944-14", "step": 3, "steps": 5,
         "stepStartedAt": "2027-01-01T00:00:00Z",
-        "agents": {"concerned": 412, "given": 42, "succeeded": 38, "pending": 4, "failed": 0},
+        "agents": {"affected": 412, "given": 42, "succeeded": 38, "pending": 4, "failed": 0},
     });
     status.rollout = from_value(rollout).unwrap();
     (status.current_revision, status.update_revision) = (Some("3f9a1c2b07".into()), Some("77aa0e1944".into()));
@@ -30,11 +30,11 @@ fn text(patch: Result<Value>) -> String {
 
 #[test]
 fn command_names_the_attempt_or_says_why_it_has_no_effect() {
-    assert_contains(&text(continue_step(&rolling("Halted", ""))), &["continue-14.3"]);
+    assert_contains(&text(continue_step(&rolling("Halted", ""))), &["continue-77aa0e1944-14.3"]);
     for (phase, paused, verb, expected) in [
-        ("Progressing", true, RolloutVerb::Abort, "abort-14"),
+        ("Progressing", true, RolloutVerb::Abort, "abort-77aa0e1944-14"),
         ("Progressing", true, RolloutVerb::Promote, "rollout resume edge -n shops"),
-        ("RolledBack", false, RolloutVerb::Retry, "retry-14"),
+        ("RolledBack", false, RolloutVerb::Retry, "retry-77aa0e1944-14"),
         ("RolledBack", false, RolloutVerb::Continue(3), "already rolled back"),
         ("Completed", false, RolloutVerb::Abort, "no rollout in progress"),
     ] {
@@ -62,9 +62,12 @@ fn undo_chooses_the_completed_revision_before_the_last_change() {
 #[test]
 fn status_does_not_report_a_failure_that_the_user_has_just_answered() {
     let failure = Some(ExitCode::FAILURE);
-    for (command, expected) in
-        [("retry-14", None), ("continue-14.3", None), ("retry-9", failure), ("continue-14.1", failure)]
-    {
+    for (command, expected) in [
+        ("retry-77aa0e1944-14", None),
+        ("continue-77aa0e1944-14.3", None),
+        ("retry-77aa0e1944-9", failure),
+        ("continue-77aa0e1944-14.1", failure),
+    ] {
         let mut fleet = rolling("Halted", "RolloutHalted");
         fleet.metadata.annotations = Some([(ROLLOUT_ANNOTATION.into(), command.into())].into());
         assert_eq!(follow::exit_code(&fleet), expected, "{command}");
@@ -73,7 +76,8 @@ fn status_does_not_report_a_failure_that_the_user_has_just_answered() {
 
 #[test]
 fn bar_shows_one_failure_among_thousands() {
-    let counts = RolloutCounts { affected: 5000, given: 5000, succeeded: 4999, pending: 0, failed: 1, lost: 0 };
+    let counts =
+        RolloutCounts { affected: 5000, given: 5000, succeeded: 4999, pending: 0, failed: 1, lost: 0, soaking: 0 };
     assert_eq!(view::bar(&counts), "█".repeat(49) + "✖");
 }
 

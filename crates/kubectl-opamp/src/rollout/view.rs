@@ -7,13 +7,13 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt as _;
 use opamp_operator_api::{
     agent_fleet::AgentFleet,
-    rollout::{RolloutCounts, RolloutPhase, RolloutStatus},
+    rollout::{RolloutCounts, RolloutPace, RolloutPhase, RolloutStatus},
 };
 
 use super::patches::{pending_command, rollout_of};
 use crate::{
     diff::short,
-    status::{FleetHealth, FleetSummary, failures, pin_notice},
+    status::{FleetHealth, FleetSummary, failures, pin_notice, rotation_notice},
     terminal::{BOLD, GREEN, PLAIN, Page, RED, YELLOW, table},
 };
 
@@ -29,9 +29,10 @@ pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
     let (mut page, style, namespace) = (Page::default(), summary.health.style(), fleet.namespace().unwrap_or_default());
     page.styled(style.bold(), format!("{namespace}/{}   {revisions}   {}", fleet.name_any(), summary.reason));
     page.line("");
-    if let RolloutCounts { affected: affected @ 1.., given, succeeded, pending, failed, .. } = rollout.agents {
+    if let RolloutCounts { affected: affected @ 1.., given, succeeded, pending, soaking, failed, .. } = rollout.agents {
         page.styled(style, format!("  {}  {given} of {affected} agents", bar(&rollout.agents)));
-        page.line(format!("  █ {succeeded} succeeded   ▒ {pending} pending   ✖ {failed} failed"));
+        let soaking = if soaking > 0 { format!(" ({soaking} run it, and wait for the soak)") } else { String::new() };
+        page.line(format!("  █ {succeeded} succeeded   ▒ {pending} pending{soaking}   ✖ {failed} failed"));
         page.line("");
         add_steps(&mut page, fleet, &rollout, now);
         page.line("");
@@ -45,6 +46,9 @@ pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
         Some(command) => page.line(format!("Waiting for the operator to carry out {command}.")),
         None if summary.remedy.is_empty() => {}
         None => page.line(format!("Next: {}", summary.remedy)),
+    }
+    if let Some(notice) = rotation_notice(fleet) {
+        page.styled(YELLOW, notice);
     }
     if let Some(notice) = pin_notice(fleet) {
         page.styled(YELLOW, notice);
@@ -70,9 +74,9 @@ fn add_steps(page: &mut Page, fleet: &AgentFleet, rollout: &RolloutStatus, now: 
         now.zip(rollout.step_started_at.as_ref()).map(|(now, start)| now.duration_since(start.0).as_secs().max(0));
     let age = age.map(|seconds| format!("for {:#}", SignedDuration::from_secs(seconds))).unwrap_or_default();
     let (mut styles, mut rows) = (vec![BOLD], Vec::new());
-    for (number, step) in (1_usize..).zip(&fleet.spec.rollout.steps) {
-        let (style, mark, remark) = match (number.cmp(&rollout.step_number()), rollout.phase) {
-            (Ordering::Less, _) if rollout.at_once => (PLAIN, '-', ""),
+    for (number, step) in (1_usize..).zip(fleet.spec.rollout.steps_at(rollout.pace).iter()) {
+        let (style, mark, remark) = match (number.cmp(&rollout.step), rollout.phase) {
+            (Ordering::Less, _) if rollout.pace == RolloutPace::AtOnce => (PLAIN, '-', ""),
             (Ordering::Less, _) | (_, RolloutPhase::Completed) => (GREEN, '✔', ""),
             (Ordering::Equal, RolloutPhase::Progressing) => (YELLOW, '▶', &*age),
             (Ordering::Equal, RolloutPhase::Halted | RolloutPhase::RolledBack) => (RED, '✖', "stopped"),

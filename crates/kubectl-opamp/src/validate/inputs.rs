@@ -42,7 +42,7 @@ pub(crate) fn check(manifests: &mut [Manifest<'_>]) {
             manifest.reject("metadata.annotations", &freeze.to_string());
         }
         let line = manifest.line("spec");
-        match compile(&fleet.spec, &named, &references, SecretContent::Offered) {
+        match compile(&fleet.spec, &named, &references, None, SecretContent::Offered) {
             Ok(compiled) => {
                 for warning in compiled.warnings {
                     manifest.add(

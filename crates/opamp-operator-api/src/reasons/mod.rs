@@ -93,17 +93,32 @@ readiness_reasons! {
         /// rollout is completed. At most `spec.rollout.maxFailures` of the
         /// connected members refuse it. Their health no longer matters.
         Completed is Ready => "",
+        /// No agent has run the revision that the spec asks for, because the
+        /// fleet has no member that could. New members get the last revision
+        /// that has run, and then the steps begin. If none has run, they get
+        /// this one at once.
+        Untried is Ready => "",
         /// The rollout is completed, but more connected members refuse the
-        /// revision than `spec.rollout.maxFailures` allows. The message quotes
-        /// one of them.
+        /// revision than `spec.rollout.maxFailures` allows. Or no member has
+        /// ever been healthy with it. The message quotes one of them.
         AgentsFailed is Stalled => "Correct the configuration; `status.failures` names more agents with their errors.",
-        /// The operator determines which members a new revision concerns.
+        /// The revision has files for members that accept no remote
+        /// configuration, and they are more than `spec.rollout.maxFailures`
+        /// allows.
+        ConfigUnsupported is Stalled => "Enable the capability AcceptsRemoteConfig in these agents, or exclude them with a selector.",
+        /// The operator determines which members a new revision affects.
         Progressing is Reconciling => "Wait; this takes seconds.",
         /// Members get a new revision step by step.
         RollingOut is Reconciling => "Wait; the message shows the progress.",
-        /// No member that the change concerns is connected, or most of them
+        /// No member that the change affects is connected, or most of them
         /// have lost their connection within the last 10 minutes.
         WaitingForAgents is Reconciling => "Wait for the agents. If they will not return, promote the revision with the command in the message.",
+        /// Five other fleets are trying the same edit of a shared object, and
+        /// it has not passed its first step in any of them yet.
+        WaitingForOtherFleets is Reconciling => "Wait, or start this fleet with the command in the message.",
+        /// The same edit of a shared object has failed in five other fleets, and
+        /// has succeeded in none.
+        FailedInOtherFleets is Stalled => "Correct the edit, or start this fleet with the command in the message.",
         /// The leader has no news from a replica that serves members of the
         /// fleet, or no memory for their attributes. A step that includes one
         /// of them waits.
@@ -113,6 +128,9 @@ readiness_reasons! {
         /// A change waits until the time in the annotation
         /// `opamp.dev/freeze-until`, or because its value is not a time.
         Frozen is NotReady => "Wait; the rollout begins by itself. Or correct or remove the annotation.",
+        /// A Secret has a new value, but `spec.revision` keeps it from the
+        /// members.
+        SecretWaiting is NotReady => "Roll out only the new values with the command in the message, or remove `spec.revision`.",
         /// The agents of a step with `soak: Manual` have succeeded.
         AwaitingContinue is NotReady => "Check the agents, then continue with the command in the message.",
         /// The update has failed, and all agents return to the current revision.
@@ -123,6 +141,10 @@ readiness_reasons! {
         RolloutAborted is Stalled => "Correct the configuration, or retry with the command in the message.",
         /// `spec.revision` names a revision that is not kept.
         RevisionNotFound is Stalled => "Choose a revision from `status.revisions`, or remove `spec.revision`.",
+        /// The Secret of a revision that members must get was deleted, and the
+        /// operator no longer has its content. Members keep what they have, but
+        /// new ones may get nothing.
+        RevisionLost is Stalled => "Restore the Secret from a backup, or roll out another revision.",
         /// The fleet refers to a RemoteConfig that does not exist in its
         /// namespace.
         RemoteConfigNotFound is Reconciling => "Create the RemoteConfig, or remove its name from `spec.remoteConfigs`.",
@@ -364,6 +386,10 @@ agent_reasons! {
         /// For an OpAMP bridge, this reason can also mean that the operator
         /// withholds a configuration that would delete a collector.
         ConfigFailed is ConfigApplied False => "Correct the configuration. If it was not the cause, set `spec.reoffer.requestedAt` to the current time.",
+        /// The agent reports that it has applied the configuration, but its
+        /// effective configuration is another one. The operator repeats the
+        /// offer once after each start of the agent.
+        NotRunning is ConfigApplied False => "See the log of the agent. To repeat the offer, set `spec.reoffer.requestedAt` to the current time.",
         /// A template failed for this agent's attributes. The agent keeps its
         /// configuration; other members are not affected.
         TemplateFailed is ConfigApplied False => "Correct the template, or make the agent report the attribute in the message.",
@@ -383,8 +409,9 @@ agent_reasons! {
         NoRevision is ConfigApplied Unknown => "See the conditions of the fleet.",
         /// No fleet selects the agent, so there is no configuration to apply.
         NotMatched is ConfigApplied Unknown => "",
-        /// The agent does not accept remote configuration.
-        Unsupported is ConfigApplied Unknown => "If it should, enable the capability AcceptsRemoteConfig in the agent.",
+        /// The fleet has files for the agent, but the agent does not accept
+        /// remote configuration.
+        Unsupported is ConfigApplied False => "Enable the capability AcceptsRemoteConfig in the agent, or exclude it with a selector.",
         /// The agent accepts remote configuration, but does not report the
         /// result.
         ReportUnsupported is ConfigApplied Unknown => "If it can, enable the capability ReportsRemoteConfig in the agent.",
@@ -445,7 +472,7 @@ impl AgentReason {
 
 /// Returns the condition `Ready` of an agent. `findings` are its other conditions, ordered by importance. The first
 /// problem determines the reason and the message. An unknown health is not a problem, nor is an agent that does not
-/// take part in configuration. An agent that is not connected or not matched is.
+/// report on its configuration. An agent that is not connected or not matched is.
 #[must_use]
 pub fn agent_ready(findings: &[(AgentReason, String)]) -> DesiredCondition {
     let obstacle = findings.iter().find(|(reason, _)| match reason.verdict() {

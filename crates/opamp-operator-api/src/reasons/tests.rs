@@ -73,7 +73,7 @@ fn agent_is_ready_unless_another_condition_prevents_it() {
     for (case, reasons, verdict, reason) in [
         ("no fault", vec![FleetSelects, SessionOpen, Applied], ConditionStatus::True, "AsDesired"),
         ("cannot tell its health", vec![SessionOpen, HealthUnsupported, Applied], ConditionStatus::True, "AsDesired"),
-        ("takes no configuration", vec![SessionOpen, Unsupported], ConditionStatus::True, "AsDesired"),
+        ("does not take the files of its fleet", vec![SessionOpen, Unsupported], ConditionStatus::False, "Unsupported"),
         ("its replica is gone", vec![FleetSelects, ReplicaGone, Applied], ConditionStatus::Unknown, "ReplicaGone"),
         ("the first obstacle counts", vec![ReportedUnhealthy, Applying], ConditionStatus::False, "ReportedUnhealthy"),
         ("no fleet", vec![NoFleetSelects, SessionOpen, NotMatched], ConditionStatus::False, "NoFleetSelects"),

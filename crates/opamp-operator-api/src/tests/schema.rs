@@ -16,9 +16,7 @@ const BOOLEANS: &[(&str, &str)] = &[
     ("Agent.status.health.collectors[].healthy", "OpAMP's ComponentHealth.healthy"),
     ("Agent.status.health.healthy", "OpAMP's ComponentHealth.healthy; not reported means no health at all"),
     ("Agent.status.revision.expectsRestart", "the next restart either counts or does not"),
-    ("Agent.status.revision.wasUnhealthy", "the rollout either considers the health or ignores it"),
     ("AgentFleet.spec.rollout.paused", "the field of this name in a Deployment"),
-    ("AgentFleet.status.rollout.atOnce", "a rollout either uses the steps or skips them"),
     (".tls.insecureSkipVerify", "OpAMP's field of this name"),
 ];
 

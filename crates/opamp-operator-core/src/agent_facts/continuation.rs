@@ -1,6 +1,9 @@
 //! Lets an agent keep its results when it moves to another replica.
 
-use super::{AgentFacts, ConditionFacts};
+use jiff::Timestamp;
+use opamp_operator_api::rollout::HealthBaseline;
+
+use super::{AgentFacts, ConditionFacts, RevisionFacts};
 use crate::rollout::progress::OfferProgress;
 
 impl AgentFacts {
@@ -15,7 +18,7 @@ impl AgentFacts {
             return;
         }
 
-        revision.was_unhealthy = before.was_unhealthy;
+        revision.baseline = before.baseline;
         // Otherwise, this replica has counted the restart itself.
         if revision.restarted_at <= before.restarted_at {
             revision.restarts = before.restarts;
@@ -37,6 +40,16 @@ impl AgentFacts {
         }
     }
 
+    /// Returns when this replica last saw the agent restart or become unhealthy with a revision. Each replica sees only
+    /// some of the reports of an agent that polls.
+    #[must_use]
+    pub fn disturbed_at(&self, revision: &RevisionFacts) -> Option<Timestamp> {
+        let own = self.revision.as_ref().filter(|own| own.hash == revision.hash)?;
+        let is_excused = revision.baseline == HealthBaseline::Unhealthy;
+        let unhealthy = self.healthy.filter(|healthy| healthy.is_false() && !is_excused);
+        own.restarted_at.max(unhealthy.map(|healthy| healthy.since))
+    }
+
     /// Returns whether the agent reports a later start than before. An Agent object contains whole seconds.
     pub(crate) fn has_started_after(&self, earlier: &Self) -> bool {
         self.start_second() > earlier.start_second()
@@ -51,7 +64,7 @@ impl AgentFacts {
     }
 
     fn start_second(&self) -> Option<i64> {
-        self.started_at.map(jiff::Timestamp::as_second)
+        self.started_at.map(Timestamp::as_second)
     }
 
     fn has_kept_working(&self, earlier: &Self) -> bool {
@@ -59,7 +72,7 @@ impl AgentFacts {
             return false;
         }
         // The verdict ignores the health of such an agent, too.
-        if earlier.revision.as_ref().is_some_and(|revision| revision.was_unhealthy) {
+        if earlier.revision.as_ref().is_some_and(|revision| revision.baseline == HealthBaseline::Unhealthy) {
             return true;
         }
         !self.is_unhealthy() && !earlier.is_unhealthy()

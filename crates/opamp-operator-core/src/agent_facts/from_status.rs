@@ -9,6 +9,7 @@ use opamp::{
     capabilities::CapabilitySet,
     offers::{OfferHash, PerKind},
     reports::Attributes,
+    text::shorten,
 };
 use opamp_operator_api::{
     agent::{AgentConnectionSettings, AgentStatus, AgentTransport, ConnectionStatus},
@@ -18,8 +19,11 @@ use opamp_operator_api::{
     rollout::AssignedRevision,
 };
 
-use super::{AgentFacts, ConditionFacts, FailedConfig, RevisionFacts, SessionFacts, SettingsFacts};
-use crate::rollout::{offer_kinds::result_rules, progress::OfferProgress};
+use super::{AgentFacts, ConditionFacts, Delivery, FailedConfig, RevisionFacts, SessionFacts, SettingsFacts};
+use crate::rollout::{
+    offer_kinds::result_rules,
+    progress::{FAILURE_LIMIT, OfferProgress},
+};
 
 impl AgentFacts {
     /// Returns the facts that a status shows. `joined` is the creation time of the object.
@@ -35,6 +39,8 @@ impl AgentFacts {
         let failed = status.remote_config.as_ref().and_then(|config| config.failed.as_ref());
         let acceptance = condition(ConditionType::Accepted).and_then(|accepted| accepted.reason);
         let is_unmatched = condition(ConditionType::Matched).is_some_and(|matched| matched.is_false());
+        let healthy = find(&status.conditions, ConditionType::Healthy);
+        let unhealthy = healthy.filter(|condition| ConditionStatus::of(condition) == ConditionStatus::False);
         Self {
             uid,
             namespace: namespace.into(),
@@ -48,6 +54,7 @@ impl AgentFacts {
             session: connection.map(SessionFacts::from),
             connected: condition(ConditionType::Connected),
             healthy: condition(ConditionType::Healthy),
+            health_error: unhealthy.map(|condition| shorten(&condition.message, FAILURE_LIMIT).into()),
             config_applied: condition(ConditionType::ConfigApplied),
             prerequisites: PerKind::from_fn(|kind| condition(result_rules(kind).prerequisite?)?.reason),
             progress: OfferProgress::of(status),
@@ -113,7 +120,9 @@ impl RevisionFacts {
             rollout_epoch: revision.epoch,
             since,
             undisturbed_since: revision.disturbed_at.as_ref().map_or(since, |time| time.0),
-            was_unhealthy: revision.was_unhealthy,
+            delivery: Delivery::NotNeeded,
+            baseline: revision.baseline,
+            download: None,
             restarts: revision.restarts,
             restarted_at: revision.restarted_at.as_ref().map(|time| time.0),
             expects_restart: revision.expects_restart,
@@ -131,7 +140,7 @@ impl RevisionFacts {
             epoch: self.rollout_epoch,
             since: Some(Time(self.since)),
             disturbed_at: is_disturbed.then_some(Time(self.undisturbed_since)),
-            was_unhealthy: self.was_unhealthy,
+            baseline: self.baseline,
             restarts: self.restarts,
             expects_restart: self.expects_restart,
             restarted_at: self.restarted_at.map(Time),

@@ -5,6 +5,7 @@
 
 mod continuation;
 mod from_status;
+pub mod gist;
 mod news;
 mod table_entry;
 #[cfg(test)]
@@ -21,7 +22,7 @@ use opamp::{
     offers::{OfferHash, PerKind},
     reports::Attributes,
 };
-use opamp_operator_api::{condition::ConditionStatus, reasons::AgentReason};
+use opamp_operator_api::{condition::ConditionStatus, reasons::AgentReason, rollout::HealthBaseline};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
@@ -63,6 +64,9 @@ pub struct AgentFacts {
     pub connected: Option<ConditionFacts>,
     /// Whether the agent reports that it is healthy.
     pub healthy: Option<ConditionFacts>,
+    /// Why the agent is unhealthy, in at most 500 bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health_error: Option<Box<str>>,
     /// Whether the agent uses the configuration that its fleet offers.
     pub config_applied: Option<ConditionFacts>,
     /// The reason of the condition of each prerequisite that the fleet offers.
@@ -166,10 +170,17 @@ pub struct RevisionFacts {
     pub rollout_epoch: i64,
     /// The assignment, or the last restart that a user has requested, or the release of withheld settings.
     pub since: Timestamp,
-    /// The latest of these times: `since`, the last restart, and the last change of a prerequisite.
+    /// The latest of these times: `since`, a late delivery, the last restart, and the last change of a prerequisite.
     pub undisturbed_since: Timestamp,
-    /// Whether the agent was unhealthy before it got the revision.
-    pub was_unhealthy: bool,
+    /// Whether the revision has reached the agent.
+    #[serde(default, skip_serializing_if = "Delivery::is_not_needed")]
+    pub delivery: Delivery,
+    /// How the agent did with the last good revision.
+    #[serde(default)]
+    pub baseline: HealthBaseline,
+    /// The last progress of the downloads of its packages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub download: Option<Download>,
     /// The number of recent restarts with the revision.
     pub restarts: i32,
     /// When the last of them was noticed.
@@ -177,6 +188,34 @@ pub struct RevisionFacts {
     pub restarted_at: Option<Timestamp>,
     /// Whether a user has requested the next restart.
     pub expects_restart: bool,
+}
+
+/// Whether a replica has sent an agent the revision that it has assigned to it.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub enum Delivery {
+    /// No offer has been sent, for example because the agent has not polled.
+    Awaited,
+    /// An offer has been sent, and the agent has not answered.
+    Sent,
+    /// The agent has answered, or had the content before. It is also the state that an Agent object implies.
+    #[default]
+    NotNeeded,
+}
+
+impl Delivery {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    fn is_not_needed(&self) -> bool {
+        *self == Self::NotNeeded
+    }
+}
+
+/// How far an agent has downloaded the packages of a revision.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Download {
+    /// The average of all packages, from 1 to 100.
+    pub percent: u8,
+    /// When the agent reached it.
+    pub at: Timestamp,
 }
 
 /// The state of an agent's connection settings.
@@ -199,6 +238,9 @@ pub struct FailedConfig {
 }
 
 impl AgentFacts {
+    /// The message for [`AgentReason::NotRunning`].
+    pub const NOT_RUNNING: &str = "the agent reports the configuration as applied, but runs another one";
+
     /// Returns whether the agent is connected, according to the last news.
     #[must_use]
     pub fn is_connected(&self) -> bool {
@@ -215,6 +257,18 @@ impl AgentFacts {
     #[must_use]
     pub fn accepts_remote_config(&self) -> bool {
         self.capabilities.has(Capability::AcceptsRemoteConfig)
+    }
+
+    /// Returns whether the agent tells both how an offer of files has ended, and whether it is healthy.
+    #[must_use]
+    pub fn reports_results(&self) -> bool {
+        self.capabilities.has(Capability::ReportsRemoteConfig) && self.capabilities.has(Capability::ReportsHealth)
+    }
+
+    /// Returns the reason of the condition `ConfigApplied`.
+    #[must_use]
+    pub fn config_reason(&self) -> Option<AgentReason> {
+        self.config_applied?.reason
     }
 
     /// Returns whether the agent accepts the section `opamp` of connection settings.
@@ -290,7 +344,8 @@ impl AgentFacts {
         const FIXED_BYTES: usize = size_of::<AgentFacts>() + 200;
         const BYTES_PER_TEXT: usize = 100;
         let refusal = if let OfferProgress::Refused(refusal) = &self.progress { Some(&refusal.message) } else { None };
-        let texts = [refusal, self.failed.as_ref().map(|failed| &failed.error), self.pod.as_ref()];
+        let failure = self.failed.as_ref().map(|failed| &failed.error);
+        let texts = [refusal, failure, self.health_error.as_ref(), self.pod.as_ref()];
         FIXED_BYTES + texts.into_iter().flatten().map(|text| BYTES_PER_TEXT + text.len()).sum::<usize>()
     }
 

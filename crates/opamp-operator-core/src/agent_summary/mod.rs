@@ -11,16 +11,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube_core::{NamespaceResourceScope, Resource};
 use opamp::{InstanceUid, offers::FailedOffer};
 use opamp_operator_api::{
-    PREDECESSOR_LABEL, RESERVE_LABEL,
+    IDENTITY_LABEL, PREDECESSOR_LABEL, RESERVE_LABEL,
     agent::{
         Access, Agent, AgentConnectionSettings, AgentStatus, AgentTransport, CertificateStatus, ConnectionStatus,
         FailedConfigStatus, REVOCATION_FINALIZER,
     },
     condition::{ConditionType, find},
+    identity::Identity,
     pod::PodReference,
     reasons::AgentReason,
 };
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 use self::requests::ObservedSpec;
 pub use self::{
@@ -60,6 +62,8 @@ pub struct AgentSummary {
     pub connection: Option<ConnectionSummary>,
     /// The agent's last identity, as in `status.connection.identity`.
     pub identity: Option<Arc<str>>,
+    /// The [digest](identity_digest) of the identity that an approval is for, until a session has claimed the object.
+    pub approved_identity: Option<Box<str>>,
     /// The certificate that was issued to the agent.
     pub certificate: Option<Box<CertificateSummary>>,
     /// Whether the agent is admitted, according to its status.
@@ -331,8 +335,12 @@ pub fn summarise(
     let predecessor = predecessor(&metadata);
     let accepted = find(&status.conditions, ConditionType::Accepted).map(ConditionFacts::from);
     let effective_config = status.effective_config.as_ref().and_then(|config| config.secret_ref.as_ref());
+    let is_unclaimed_approval = access == Some(Access::Approved) && connection.is_none();
+    let identity_label = metadata.labels.as_ref().and_then(|labels| labels.get(IDENTITY_LABEL));
+    let approved_identity = if is_unclaimed_approval { identity_label.map(|digest| (**digest).into()) } else { None };
     Some(AgentSummary {
         uid,
+        approved_identity,
         requests: spec.requests(uid, metadata.generation, &status),
         is_from_reserve,
         has_effective_config_hash: status.effective_config.is_some(),
@@ -360,6 +368,12 @@ pub fn summarise(
         facts: Arc::new(facts),
         effective_config: effective_config.map(|secret| interner.intern(&secret.name)),
     })
+}
+
+/// Returns the value of the label `opamp.dev/identity`: the first 40 hex digits of the SHA-256 hash of an identity.
+#[must_use]
+pub fn identity_digest(identity: &Identity) -> String {
+    hex::encode(&Sha256::digest(identity.to_string())[..20])
 }
 
 /// Returns the summary of an object with this status. Fields that do not come from the status stay empty.

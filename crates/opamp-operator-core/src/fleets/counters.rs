@@ -31,6 +31,10 @@ const MAX_FAILURES: usize = 20;
 /// It may connect again on its own, or after a restart of the operator.
 const RECONNECT_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(1);
 
+/// How long an effective configuration may contradict the offer. Agents report it a moment after the result, and the
+/// operator repeats the offer once.
+const CONTRADICTION_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
+
 /// The counters of one fleet.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct FleetCounters {
@@ -41,6 +45,8 @@ pub struct FleetCounters {
     /// The number of members that could refuse an offer: they accept offers, and were connected within the last minute.
     /// Members that take only settings do not raise it while other members refuse their revision.
     pub present: i64,
+    /// The number of connected members that do not accept the files that their revision has for them.
+    pub without_files: i64,
     /// The number of members that refuse their revision, but are not present.
     absent_refusals: i64,
     /// The first of these refusals.
@@ -108,6 +114,9 @@ impl FleetCounters {
         if !agent.accepts_remote_config() {
             self.counts.unsupported += 1;
         }
+        if agent.is_connected() && agent.config_reason() == Some(AgentReason::Unsupported) {
+            self.without_files += 1;
+        }
         if !takes_settings(agent) && !takes_more_than_settings(agent) {
             return;
         }
@@ -132,6 +141,11 @@ impl FleetCounters {
     fn add_result(&mut self, agent: &AgentFacts, now: Timestamp) {
         if agent.is_connected() && runs_its_revision(agent) {
             self.counts.up_to_date += 1;
+        }
+        if agent.is_connected() && runs_other_files(agent, now) {
+            self.counts.failed += 1;
+            add_failure(&mut self.failures, agent, AgentReason::NotRunning.declaration().name, AgentFacts::NOT_RUNNING);
+            return;
         }
         let OfferProgress::Refused(refusal) = &agent.progress else { return };
         if is_present(agent, now) {
@@ -163,15 +177,28 @@ fn is_present(agent: &AgentFacts, now: Timestamp) -> bool {
     agent.is_connected() || agent.is_reconnecting(RECONNECT_GRACE_PERIOD, now)
 }
 
+fn runs_other_files(agent: &AgentFacts, now: Timestamp) -> bool {
+    let Some(applied) = agent.config_applied else { return false };
+    applied.reason == Some(AgentReason::NotRunning) && now.duration_since(applied.since) >= CONTRADICTION_GRACE_PERIOD
+}
+
 fn results_of(
     agent: &AgentFacts,
     fleet_uid: &str,
-    offered: Option<&String>,
+    revisions: &RevisionReferences,
     unchanged: Option<&UnchangedOffers>,
 ) -> Results {
     let shown = agent.revision.as_ref().filter(|shown| *shown.fleet_uid == *fleet_uid);
+    let offered = revisions.for_agent(&agent.uid, |key| agent.attributes.get(key), String::clone);
     let Some((shown, offered)) = shown.zip(offered) else { return Results::OfAnotherRevision };
-    if *shown.hash == **offered || unchanged.is_some_and(|unchanged| unchanged.includes(agent, &shown.hash, offered)) {
+    if *shown.hash == **offered {
+        return Results::OfOfferedRevision;
+    }
+    // It has joined the step after the rollout was stopped.
+    if revisions.is_stopped() && revisions.current.as_deref() == Some(&*shown.hash) {
+        return Results::OfOfferedRevision;
+    }
+    if unchanged.is_some_and(|unchanged| unchanged.includes(agent, &shown.hash, offered)) {
         return Results::OfOfferedRevision;
     }
     Results::OfAnotherRevision
@@ -192,6 +219,9 @@ fn runs_its_revision(agent: &AgentFacts) -> bool {
     }
     if agent.accepts_remote_config() {
         return agent.config_applied.as_ref().is_some_and(ConditionFacts::is_true);
+    }
+    if agent.config_reason() == Some(AgentReason::Unsupported) {
+        return false;
     }
     if has_prerequisite(agent, ConditionStatus::True) {
         return true;
@@ -251,8 +281,7 @@ pub fn count(
     // Members that take only settings prove nothing about the rest of a revision.
     let mut configured = FleetCounters::default();
     for agent in members {
-        let revision = offered.for_agent(&agent.uid, |key| agent.attributes.get(key), fleet_uid, String::clone);
-        let results = results_of(agent, fleet_uid, revision, unchanged);
+        let results = results_of(agent, fleet_uid, offered, unchanged);
         counters.add(agent, results, now);
         if takes_more_than_settings(agent) {
             configured.add(agent, results, now);
@@ -397,7 +426,7 @@ mod tests {
             (json!({"offered": hash, "lastReported": hash, "withheld": "why"}), 0, 0),
             (json!({"offered": hash, "failed": {"hash": hash, "error": "no route", "at": SINCE}}), 0, 1),
         ] {
-            let mut agent = with(member(1), 2, "Unknown", "Unsupported");
+            let mut agent = with(member(1), 2, "True", "NothingToApply");
             agent["status"]["capabilities"] = json!(["ReportsOwnLogs", "ReportsConnectionSettingsStatus"]);
             agent["status"]["connectionSettings"] = settings.clone();
             assert_eq!(numbers(vec![agent]), [1, 1, 1, up_to_date, failed, 1], "{settings}");
@@ -406,7 +435,7 @@ mod tests {
 
     #[test]
     fn agent_that_takes_only_settings_hides_no_refused_configuration() {
-        let mut other = with(member(2), 2, "Unknown", "Unsupported");
+        let mut other = with(member(2), 2, "True", "NothingToApply");
         other["status"]["capabilities"] = json!(["ReportsOwnLogs"]);
         other["status"]["connectionSettings"] = json!({"offered": "ab".repeat(32)});
         let refusing = with(member(1), 2, "False", "ConfigFailed");

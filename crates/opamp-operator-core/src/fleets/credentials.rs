@@ -82,7 +82,7 @@ pub fn plan(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> Credentia
 }
 
 fn change(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> CredentialsSecretChange {
-    let uid = fleet.metadata.uid.as_deref().unwrap_or_default();
+    let name = fleet.metadata.name.as_deref().unwrap_or_default();
     let all = || observed.served.iter().copied().chain(observed.target).flat_map(Revision::credential_uses);
     let references: BTreeSet<SourceReference> = all().flat_map(|it| it.references()).collect();
     let previous = match observed.stored {
@@ -91,10 +91,10 @@ fn change(fleet: &AgentFleet, observed: &ObservedCredentials<'_>) -> Credentials
         StoredCredentials::NotOwned if references.is_empty() && observed.target_secrets.is_empty() => {
             return CredentialsSecretChange::Nothing;
         }
-        StoredCredentials::NotOwned => return CredentialsSecretChange::Blocked(credentials_secret_name(uid)),
+        StoredCredentials::NotOwned => return CredentialsSecretChange::Blocked(credentials_secret_name(name)),
     };
     let before = previous.map(|(_, credentials)| credentials);
-    let needed = Credentials::new(uid, &credentials_to_store(all(), observed.found, before));
+    let needed = Credentials::new(name, &credentials_to_store(all(), observed.found, before));
     let needed = match before {
         Some(before) if !observed.is_complete => needed.with_missing_from(before),
         Some(_) | None => needed,
@@ -245,7 +245,7 @@ mod tests {
         let CredentialsSecretChange::Write(secret) = plan(&fleet(), &known).change else { panic!("it was rotated") };
         assert_eq!(
             (secret.name_any().as_str(), secret.resource_version().as_deref()),
-            ("opamp-credentials-0c1d2e3f", Some("7"))
+            ("opamp-credentials-edge", Some("7"))
         );
     }
 

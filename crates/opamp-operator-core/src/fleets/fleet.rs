@@ -6,10 +6,12 @@ use jiff::Timestamp;
 use kube_core::ResourceExt;
 use opamp::{InstanceUid, reports::Attributes};
 use opamp_operator_api::{
-    agent_fleet::{AgentFleet, AgentFleetStatus, EffectiveConfigDetail},
+    agent_fleet::{AgentFleet, AgentFleetSpec, AgentFleetStatus, EffectiveConfigDetail},
     custom_capability::CustomCapability,
+    duration,
     enrollment::{Enrollment, EnrollmentMethod, IssuerReference},
     identity::{Audience, Identity},
+    rollout::RolloutPhase,
     selector::AttributeSelector,
 };
 
@@ -21,7 +23,11 @@ use crate::{
         revision::SecretContent,
         secret_redactor::{SecretRedactor, redact},
     },
-    rollout::order::{Bucket, Threshold},
+    rollout::{
+        history::good_revision,
+        offered_revision::GoodRevision,
+        order::{AgentOrder, Bucket, Threshold},
+    },
 };
 
 /// Operator-wide restrictions that no fleet can override.
@@ -134,8 +140,10 @@ pub struct FleetEntry {
     pub uid: String,
     /// If several fleets select an agent, the fleet with the highest priority wins.
     pub priority: i32,
-    /// The creation time. If priorities are equal, the oldest fleet wins.
+    /// When a fleet with this name was first created. If priorities are equal, the oldest fleet wins.
     pub created: Timestamp,
+    /// Whether the leader has looked for the history of the fleet. Until then, it may be older than `created`.
+    pub is_age_known: bool,
     /// Selects the agents of the fleet by their attributes.
     pub selector: AttributeSelector,
     /// Which identities may join the fleet, and with which methods.
@@ -148,6 +156,8 @@ pub struct FleetEntry {
     pub offering: Offering,
     /// The hash and the creation time of each stored revision.
     pub history: Vec<(String, Timestamp)>,
+    /// The current revision, if an agent has run it.
+    pub last_good: Option<GoodRevision>,
     /// The credentials that the connection settings of its revisions refer to. `None` if this replica has not read them
     /// yet.
     pub credentials: Option<Arc<Credentials>>,
@@ -174,14 +184,14 @@ pub struct Revisions<R = Arc<LoadedRevision>> {
     pub update: Option<R>,
     /// The progress of the rollout.
     pub threshold: Threshold,
-    /// The fleet's `status.rollout.epoch`. It increases with every decision about which revisions agents receive.
+    /// The fleet's `status.rollout.internal.epoch`. It increases with every decision about which revisions agents receive.
     pub rollout_epoch: i64,
     /// The last attempt to roll out the update revision.
     pub attempt: Option<Arc<RolloutAttempt>>,
 }
 
 /// What replicas need to know about the attempt in `status.rollout`.
-#[derive(Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct RolloutAttempt {
     /// The fleet's rollout epoch at the start.
     pub rollout_epoch: i64,
@@ -189,8 +199,10 @@ pub struct RolloutAttempt {
     pub started_at: Timestamp,
     /// The number of the step, or 0 before the first one.
     pub step: usize,
-    /// Selects the agents that come first.
-    pub selector: Option<AttributeSelector>,
+    /// Which agents come first.
+    pub order: AgentOrder,
+    /// Whether the attempt is paused or halted, so that no further agent gets the update.
+    pub is_stopped: bool,
 }
 
 /// The revisions that a fleet's status references by their short hashes.
@@ -203,46 +215,75 @@ impl<R: PartialEq> Revisions<R> {
         self.current.iter().chain(update)
     }
 
-    /// Returns the revision for an agent: either the current or the update revision.
+    /// Returns whether no further agent gets the update, whatever the threshold is.
+    pub fn is_stopped(&self) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.is_stopped)
+    }
+
+    /// Returns the same revisions, but no further agent gets the update.
+    #[must_use]
+    pub fn stopped(&self) -> Self
+    where
+        R: Clone,
+    {
+        let mut stopped = self.clone();
+        if self.current != self.update
+            && let Some(attempt) = &mut stopped.attempt
+        {
+            Arc::make_mut(attempt).is_stopped = true;
+        }
+        stopped
+    }
+
+    /// Returns the revision that the threshold gives to an agent: either the current or the update revision.
     pub fn for_agent<'a>(
         &self,
         uid: &InstanceUid,
         attribute: impl Fn(&str) -> Option<&'a str>,
-        fleet_uid: &str,
         short_hash: fn(&R) -> String,
     ) -> Option<&R> {
-        let canaries = self.attempt.as_ref().and_then(|attempt| attempt.selector.as_ref());
-        let gets = |update: &&R| match self.threshold {
-            Threshold::All => true,
-            Threshold::NONE => false,
-            Threshold::Below(_) => {
-                let bucket = Bucket::of(uid, fleet_uid, &short_hash(update));
-                self.threshold.includes(bucket.canaries_first(canaries, attribute))
+        let Some(update) = &self.update else { return self.current.as_ref() };
+        let gets_update = match (self.threshold, &self.attempt) {
+            (Threshold::All, _) => true,
+            (Threshold::NONE, _) => false,
+            (Threshold::Below(_), attempt) => {
+                let bucket = Bucket::of(uid, &short_hash(update));
+                let position =
+                    attempt.as_ref().map_or(bucket, |attempt| attempt.order.position(uid, bucket, attribute));
+                self.threshold.includes(position)
             }
         };
-        self.update.as_ref().filter(gets).or(self.current.as_ref())
+        if gets_update { Some(update) } else { self.current.as_ref() }
     }
 }
 
 impl RevisionReferences {
-    /// Reads the revisions from a fleet's status.
+    /// Reads the revisions from a fleet.
     #[must_use]
-    pub fn of(status: Option<&AgentFleetStatus>) -> Self {
+    pub fn of(fleet: &AgentFleet) -> Self {
+        Self::new(&fleet.spec, fleet.status.as_ref())
+    }
+
+    /// Reads the revisions from a fleet with this spec and status.
+    #[must_use]
+    pub fn new(spec: &AgentFleetSpec, status: Option<&AgentFleetStatus>) -> Self {
         let rollout = status.and_then(|status| status.rollout.as_ref());
         let attempt = rollout.and_then(|rollout| {
-            let (started_at, selector) = (rollout.started_at.as_ref()?.0, rollout.selector.clone());
+            // A pause takes effect without the leader.
+            let is_paused = spec.rollout.paused && rollout.phase == RolloutPhase::Progressing;
             Some(Arc::new(RolloutAttempt {
-                rollout_epoch: rollout.attempt,
-                started_at,
-                step: rollout.step_number(),
-                selector,
+                rollout_epoch: rollout.internal.attempt_epoch,
+                started_at: rollout.started_at.as_ref()?.0,
+                step: rollout.step,
+                order: AgentOrder::of(rollout),
+                is_stopped: is_paused || rollout.phase == RolloutPhase::Halted,
             }))
         });
         Self {
             current: status.and_then(|status| status.current_revision.clone()),
             update: status.and_then(|status| status.update_revision.clone()),
             threshold: rollout.map_or(Threshold::All, Threshold::of),
-            rollout_epoch: rollout.map_or(0, |rollout| rollout.epoch),
+            rollout_epoch: rollout.map_or(0, |rollout| rollout.internal.epoch),
             attempt,
         }
     }
@@ -254,18 +295,23 @@ impl FleetEntry {
     #[must_use]
     pub fn new(fleet: &AgentFleet, offering: Offering) -> Option<Self> {
         let records = fleet.status.iter().flat_map(|status| &status.revisions);
+        let first_created = fleet.status.as_ref().and_then(|status| status.first_created_at.clone());
+        let recovery_period = duration::parse(&fleet.spec.rollout.progress_deadline).unwrap_or_default();
+        let last_good = fleet.status.as_ref().and_then(good_revision);
         Some(Self {
             namespace: fleet.namespace()?,
             name: fleet.name_any(),
             uid: fleet.uid()?,
             priority: fleet.spec.priority,
-            created: fleet.creation_timestamp().map_or(Timestamp::MAX, |time| time.0),
+            is_age_known: first_created.is_some(),
+            created: first_created.or_else(|| fleet.creation_timestamp()).map_or(Timestamp::MAX, |time| time.0),
             selector: fleet.spec.selector.clone(),
             enrollment: fleet.spec.enrollment.clone(),
             effective_config: fleet.spec.effective_config,
             custom_capabilities: fleet.spec.custom_capabilities.clone(),
             offering,
             history: records.map(|record| (record.hash.clone(), record.created_at.0)).collect(),
+            last_good: last_good.map(|hash| GoodRevision { hash: hash.into(), recovery_period }),
             credentials: None,
         })
     }
@@ -475,26 +521,26 @@ mod tests {
         assert_eq!(fleet.redact("old-canary, new-canary, other"), "[redacted], [redacted], other");
         let value = Credential { kind: CredentialKind::Value, value: "Bearer token-canary".into() };
         let values = BTreeMap::from([(SourceReference::secret("edge-token", "header"), value)]);
-        let rotated = FleetEntry { credentials: Some(Arc::new(Credentials::new("uid", &values))), ..fleet.clone() };
+        let rotated = FleetEntry { credentials: Some(Arc::new(Credentials::new("edge", &values))), ..fleet.clone() };
         assert_eq!(rotated.redact("old-canary, token-canary"), "[redacted], [redacted]");
     }
 
     fn named(status: serde_json::Value) -> RevisionReferences {
         let mut fleet = AgentFleet::new("edge", serde_json::from_value(json!({"selector": {}})).unwrap());
         fleet.status = serde_json::from_value(status).unwrap();
-        RevisionReferences::of(fleet.status.as_ref())
+        RevisionReferences::of(&fleet)
     }
 
     #[test]
     fn revision_references_contain_no_duplicates() {
-        let rollout = json!({"phase": "Completed", "epoch": 3, "threshold": "0x10"});
+        let rollout = json!({"phase": "Completed", "internal": {"epoch": 3, "threshold": "0x10"}});
         let both = named(json!({"currentRevision": "a", "updateRevision": "b", "rollout": rollout}));
         assert_eq!((both.threshold, both.rollout_epoch), (Threshold::Below(16), 3));
         assert_eq!(both.distinct().collect::<Vec<_>>(), ["a", "b"]);
         let same = named(json!({"currentRevision": "a", "updateRevision": "a"}));
         assert_eq!(same.distinct().collect::<Vec<_>>(), ["a"]);
         assert_eq!(named(json!(null)).distinct().count(), 0);
-        let broken = json!({"phase": "Completed", "epoch": 3, "threshold": "half"});
+        let broken = json!({"phase": "Completed", "internal": {"epoch": 3, "threshold": "half"}});
         assert_eq!(named(json!({"rollout": broken})).threshold, Threshold::Below(0));
     }
 

@@ -9,15 +9,13 @@ use super::{
     FleetEntry, FleetSnapshot,
     fleet::{Offering, Revisions, RolloutAttempt},
 };
-use crate::rollout::order::{Bucket, Threshold};
+use crate::rollout::order::AgentOrder;
 
-/// The threshold of one fleet has moved, and nothing else has changed.
+/// The threshold or the canaries of one fleet have changed, and nothing else.
 #[derive(Debug)]
 pub struct ThresholdChange {
-    fleet_uid: String,
-    update: String,
-    before: Threshold,
-    after: Threshold,
+    before: Revisions,
+    after: Revisions,
 }
 
 impl ThresholdChange {
@@ -40,33 +38,29 @@ impl ThresholdChange {
         let (Offering::Revisions(old), Offering::Revisions(new)) = (&before.offering, &after.offering) else {
             return None;
         };
-        let old_attempt = old.attempt.as_ref()?;
+        let (old_attempt, new_attempt) = (old.attempt.as_ref()?, new.attempt.as_ref()?);
         // With a selector, the order of the agents depends on their attributes.
-        if old_attempt.selector.is_some() {
+        if old_attempt.order.selector.is_some() {
             return None;
         }
+        let order = AgentOrder { canaries: new_attempt.order.canaries.clone(), selector: None };
         let moved = Revisions {
             threshold: new.threshold,
             rollout_epoch: new.rollout_epoch,
-            attempt: Some(Arc::new(RolloutAttempt {
-                step: new.attempt.as_ref()?.step,
-                selector: None,
-                ..**old_attempt
-            })),
+            attempt: Some(Arc::new(RolloutAttempt { step: new_attempt.step, order, ..**old_attempt })),
             ..old.clone()
         };
         if *after != (FleetEntry { offering: Offering::Revisions(moved), ..before.clone() }) {
             return None;
         }
-        let update = new.update.as_ref()?.hash().short();
-        Some(Self { fleet_uid: after.uid.clone(), update, before: old.threshold, after: new.threshold })
+        Some(Self { before: old.clone(), after: new.clone() })
     }
 
     /// Returns whether this agent gets or loses the update, if it is a member of the fleet.
     #[must_use]
     pub fn affects(&self, uid: &InstanceUid) -> bool {
-        let bucket = Bucket::of(uid, &self.fleet_uid, &self.update);
-        self.before.includes(bucket) != self.after.includes(bucket)
+        let hash_in = |revisions: &Revisions| Some(revisions.for_agent(uid, |_| None, |it| it.hash().short())?.hash());
+        hash_in(&self.before) != hash_in(&self.after)
     }
 }
 
@@ -80,6 +74,7 @@ mod tests {
         fixtures::{fleet, revision},
         fleets::{Contact, LoadedRevision, Policy},
         revisions::revision::ContentOrigin,
+        rollout::order::Threshold,
     };
 
     const HALF: Threshold = Threshold::Below(1 << 63);
@@ -90,7 +85,8 @@ mod tests {
     }
 
     fn attempt(rollout_epoch: i64, step: usize, selector: Option<AttributeSelector>) -> Arc<RolloutAttempt> {
-        Arc::new(RolloutAttempt { rollout_epoch, started_at: Timestamp::UNIX_EPOCH, step, selector })
+        let order = AgentOrder { canaries: Vec::new(), selector };
+        Arc::new(RolloutAttempt { rollout_epoch, started_at: Timestamp::UNIX_EPOCH, step, order, is_stopped: false })
     }
 
     fn in_step(step: u8, threshold: Threshold) -> Revisions {
@@ -119,8 +115,7 @@ mod tests {
             let snapshots = [(1, &before), (2, &after)].map(|(number, it)| snapshot(number, vec![edge(it.clone())]));
             let change = ThresholdChange::between(&snapshots[0], &snapshots[1]).expect("a change of the threshold");
             for uid in (1..=100).filter_map(|byte| InstanceUid::from_wire(&[byte; 16])) {
-                let [had, gets] =
-                    [&before, &after].map(|it| it.for_agent(&uid, |_| None, "edge-uid", |it| it.hash().short()));
+                let [had, gets] = [&before, &after].map(|it| it.for_agent(&uid, |_| None, |it| it.hash().short()));
                 assert_eq!(change.affects(&uid), had != gets);
             }
         }

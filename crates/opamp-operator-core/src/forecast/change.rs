@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet};
 
 use crate::revisions::{
-    compile::{CompilationResult, FleetInput as _, NamedInputs, compile},
+    compile::{CompilationResult, FleetInput as _, NamedInputs, compile, named_settings},
+    connection_settings::RevisionHeader,
     references::{ResolvedReferences, SourceReference},
     revision::{Revision, SecretContent},
 };
@@ -57,12 +58,17 @@ pub struct NamespaceInputs {
 
 impl NamespaceInputs {
     pub(super) fn compile(&self, fleet: &AgentFleet) -> CompilationResult {
-        compile(&fleet.spec, &self.named, &self.references, SecretContent::Offered)
+        compile(&fleet.spec, &self.named, &self.references, None, SecretContent::Offered)
     }
 
-    /// Returns whether the fleet's revision would contain a placeholder. Credentials are not a part of a revision.
+    /// Returns whether the fleet's revision would contain a placeholder. Of all credentials, only the headers of own
+    /// telemetry are a part of a revision.
     pub(super) fn has_placeholders(&self, fleet: &AgentFleet) -> bool {
         let configs = fleet.spec.remote_configs.iter().filter_map(|entry| self.named.remote_configs.get(&entry.name));
-        configs.flat_map(|config| config.references()).any(|it| self.unreadable.contains(&it))
+        if configs.flat_map(|config| config.references()).any(|it| self.unreadable.contains(&it)) {
+            return true;
+        }
+        let Ok(Some(settings)) = named_settings(&fleet.spec, &self.named) else { return false };
+        settings.own_headers().filter_map(RevisionHeader::reference).any(|it| self.unreadable.contains(it))
     }
 }

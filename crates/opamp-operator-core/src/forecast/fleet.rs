@@ -127,7 +127,7 @@ fn compile_edit(
     packed.flat_map(|secret| Revision::from_secret(&secret)).for_each(|(_, revision)| known.insert(revision));
     let old_hash = old.iter().flatten().map(|compiled| compiled.revision.hash()).next();
     let assumed = assume_unreadable(fleet, old_hash, known);
-    let credentials = old.iter().flatten().flat_map(|it| it.without_files.references());
+    let credentials = old.iter().flatten().flat_map(|it| it.without_files.live_references());
     let is_rotated =
         |it: &SourceReference| inputs.references.get(it).is_some_and(|new| old_inputs.references.get(it) != Some(new));
     let rotated: Vec<_> = credentials.filter(|it| !old_inputs.unreadable.contains(it)).filter(is_rotated).collect();
@@ -158,7 +158,7 @@ fn compile_edit(
 /// Returns the revisions to warn about. With content from Secrets, the plan cannot compute a hash to compare, so it
 /// assumes that the update revision matches, and does not warn about it.
 fn assume_unreadable(fleet: &AgentFleet, in_cluster: Option<RevisionHash>, known: &mut KnownRevisions) -> Vec<String> {
-    let references = RevisionReferences::of(fleet.status.as_ref());
+    let references = RevisionReferences::of(fleet);
     let unreadable: BTreeSet<_> =
         references.distinct().chain(&fleet.spec.revision).filter(|hash| !known.contains(hash)).cloned().collect();
     let content = known.content(in_cluster.map(|hash| hash.short()).as_deref());
@@ -201,16 +201,7 @@ impl<'a> FleetForecast<'a> {
     ) {
         let members = &members.iter().map(|member| Arc::clone(&member.agent)).collect::<Vec<_>>();
         let news = &News::complete(now);
-        let inputs = RolloutInputs {
-            wanted,
-            commit: None,
-            members,
-            affected: None,
-            unchanged: None,
-            news,
-            is_current_lost: false,
-            leading_since: now,
-        };
+        let inputs = RolloutInputs { wanted, ..RolloutInputs::new(members, news, now) };
         let (mut released, before) = (fleet.clone(), fleet.status.clone().unwrap_or_default());
         released.spec.rollout.paused = false;
         released.annotations_mut().remove(FREEZE_ANNOTATION);
@@ -221,7 +212,7 @@ impl<'a> FleetForecast<'a> {
         let update = self.status.update_revision.as_deref().filter(|it| Some(*it) != before.update_revision.as_deref());
         let (current, Some(update)) = (before.current_revision.as_deref(), update) else { return };
         self.revisions = Some([known.content(current), known.content(Some(update))]);
-        let affected = known.compare(current, update).affected(members, &fleet.uid().unwrap_or_default());
+        let affected = known.compare(current, update).affected(members);
         self.steps = (!affected.is_empty()).then(|| preview(&fleet.spec.rollout, rollout, &affected, now));
         if self.steps.iter().flatten().any(|step| step.agents.is_empty()) {
             self.faults.push("the selector of the first step matches no connected agent whose offer changes".into());

@@ -58,8 +58,7 @@ pub(super) fn memberships(change: &ClusterChange) -> Vec<Membership<'_>> {
 
 /// Returns the revision that a fleet with this status offers to an agent.
 pub(super) fn offered_revision(agent: &AgentFacts, fleet: &AgentFleet) -> Option<String> {
-    let (revisions, uid) = (RevisionReferences::of(fleet.status.as_ref()), fleet.uid().unwrap_or_default());
-    revisions.for_agent(&agent.uid, |key| agent.attributes.get(key), &uid, String::clone).cloned()
+    RevisionReferences::of(fleet).for_agent(&agent.uid, |key| agent.attributes.get(key), String::clone).cloned()
 }
 
 fn snapshot<'a>(fleets: impl Iterator<Item = &'a AgentFleet>) -> FleetSnapshot {
@@ -74,7 +73,7 @@ fn assign(agent: &AgentSummary, fleets: &FleetSnapshot) -> Option<ObjectKey> {
     let identity = Identity::parse(agent.identity.as_ref()?)?;
     let (client, namespace) = (EnrollingClient::recorded(&identity), Some(&*agent.namespace));
     let attributes = Some(&agent.facts.attributes);
-    let input = AssignmentInput { uid: agent.uid, client, attributes, namespace, received: Received::Unknown };
+    let input = AssignmentInput { uid: agent.uid, client, attributes, namespace, received: Received::Nothing };
     let (fleet, _) = fleets.select(&input).ok()?;
     Some(ObjectKey::new(&fleet.namespace, &fleet.name))
 }

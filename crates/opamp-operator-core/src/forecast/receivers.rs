@@ -77,7 +77,7 @@ impl KnownRevisions {
         let (agent, from) = (&member.agent, member.revision.as_deref());
         let to = to.filter(|to| Some(*to) != from)?;
         let mut comparison = self.compare(from, to);
-        let affected = comparison.affected(slice::from_ref(agent), "").pop()?;
+        let affected = comparison.affected(slice::from_ref(agent)).pop()?;
         let (old, new, attributes) = (from.map(|from| self.loaded(from)), &self.loaded(to), agent.attributes.clone());
         let files = new.offer(&agent.uid, &attributes, SecretContent::Offered).ok().flatten();
         let offered = old.as_ref().and_then(|old| old.offer(&agent.uid, &attributes, SecretContent::Offered).ok()?);

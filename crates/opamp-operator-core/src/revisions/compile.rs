@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::{
     connection_settings::{RevisionConnectionSettings, SourceReference, to_revision_settings},
-    credentials::texts_to_remember,
+    credentials::{Credentials, texts_to_remember},
     packages::RevisionPackage,
     references::ResolvedReferences,
     revision::{MAX_ENTRIES, Revision, RevisionEntry, SecretContent},
@@ -27,7 +27,7 @@ use super::{
     secret_redactor::SecretRedactor,
     validation::{
         collector_config::{Warning, find_undefined},
-        credentials::validate,
+        credentials::{own_header_value, validate},
         duplicate_files::find_clashes,
         packages::{compile_packages, package_references},
         remote_config::{inspect, references},
@@ -166,16 +166,23 @@ pub type FleetFault = (FleetReason, String);
 /// The revision, or the faults of its inputs: those of the fleet itself, then the first one of each RemoteConfig.
 pub type CompilationResult = Result<Compiled, Vec<FleetFault>>;
 
-/// Validates the inputs and builds the revision.
+/// Validates the inputs and builds the revision. `stored` has the last valid values of credentials.
 pub fn compile(
     fleet: &AgentFleetSpec,
     named: &NamedInputs,
     references: &ResolvedReferences,
+    stored: Option<&Credentials>,
     secrets: SecretContent,
 ) -> CompilationResult {
     let mut faults = Vec::new();
     let (entries, warnings) = compile_files(fleet, named, references, &mut faults);
-    let opamp = compile_settings(fleet, named).map_err(|fault| faults.push(fault)).unwrap_or_default();
+    let mut opamp = named_settings(fleet, named).map_err(|fault| faults.push(fault)).unwrap_or_default();
+    if let Some(settings) = &mut opamp {
+        // One invalid header must not block the edits of everything else.
+        let last_valid = |reference: &_| String::from_utf8(stored?.get(reference)?.to_vec()).ok();
+        settings
+            .copy_own_headers(|reference| own_header_value(reference, references).or_else(|| last_valid(reference)));
+    }
     let packages = compile_packages(&fleet.packages, &named.packages, references);
     let packages = packages.map_err(|fault| faults.push(fault)).unwrap_or_default();
     if !faults.is_empty() {
@@ -186,6 +193,11 @@ pub fn compile(
     if let Some(fault) = check_secrets_need_tls(&revision, secrets) {
         return Err(vec![fault]);
     }
+    seal(revision, warnings)
+}
+
+/// Checks the size of a revision, and prepares it for storage.
+pub fn seal(revision: Revision, warnings: Vec<Warning>) -> CompilationResult {
     if let Some(fault) = check_size(&revision) {
         return Err(vec![fault]);
     }
@@ -226,7 +238,8 @@ fn compile_files(
     (entries, find_undefined(&inspected.iter().map(|(entry, files)| (*entry, &files[..])).collect::<Vec<_>>()))
 }
 
-fn compile_settings(
+/// Returns the ConnectionSettings of a fleet, without the values that they refer to.
+pub fn named_settings(
     fleet: &AgentFleetSpec,
     named: &NamedInputs,
 ) -> Result<Option<RevisionConnectionSettings>, FleetFault> {
@@ -320,7 +333,7 @@ mod tests {
                 connection_settings,
                 ..NamedInputs::default()
             };
-            compile(&serde_json::from_value(fleet).unwrap(), &named, &self.bodies, self.secrets)
+            compile(&serde_json::from_value(fleet).unwrap(), &named, &self.bodies, None, self.secrets)
         }
     }
 
@@ -492,7 +505,7 @@ mod tests {
     #[test]
     fn missing_connection_settings_are_a_finding_on_the_fleet() {
         let fleet = serde_json::from_value(json!({"selector": {}, "connectionSettings": {"name": "edge"}})).unwrap();
-        let made = compile(&fleet, &NamedInputs::default(), &ResolvedReferences::new(), SecretContent::Offered);
+        let made = compile(&fleet, &NamedInputs::default(), &ResolvedReferences::new(), None, SecretContent::Offered);
         assert_eq!(faults(made), ["fleet ConnectionSettingsNotFound"]);
     }
 

@@ -2,6 +2,9 @@
 //!
 //! A revision contains references to credentials, not their values. The operator therefore offers a rotated token
 //! immediately and without a new revision, and a rollback does not restore an old token.
+//!
+//! The headers of own telemetry are the exception. A supervisor restarts its collector for a new one, so these values
+//! are copied into the revision, and a new one reaches the agents in steps.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -14,6 +17,8 @@ use opamp_operator_api::{
     remote_config::KeyReference,
 };
 use serde::{Deserialize, Serialize};
+
+use super::validation::credentials::check_own_header;
 
 /// The key of the certificate in a Secret.
 pub const CERTIFICATE_KEY: &str = "tls.crt";
@@ -128,16 +133,39 @@ pub struct RevisionHeader {
     /// The value of the header, or a reference to it.
     #[serde(flatten)]
     pub value: HeaderValue,
+    /// What the reference resolved to, for a header of own telemetry. `None` if it has never had a valid value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<HeaderCopy>,
+}
+
+/// The value of a header that comes from a Secret.
+#[derive(Clone, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(transparent)]
+pub struct HeaderCopy {
+    /// The value.
+    pub text: String,
+}
+
+impl fmt::Debug for HeaderCopy {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("HeaderCopy").finish_non_exhaustive()
+    }
 }
 
 impl RevisionHeader {
+    /// Returns where the value comes from, unless it is a literal.
+    #[must_use]
+    pub fn reference(&self) -> Option<&SourceReference> {
+        match &self.value {
+            HeaderValue::Literal(_) => None,
+            HeaderValue::Reference(reference) => Some(reference),
+        }
+    }
+
     /// Returns the credential that the header refers to.
     #[must_use]
     pub fn credential_use(&self) -> Option<CredentialUse<'_>> {
-        match &self.value {
-            HeaderValue::Literal(_) => None,
-            HeaderValue::Reference(reference) => Some(CredentialUse::Header(&self.name, reference)),
-        }
+        Some(CredentialUse::Header(&self.name, self.reference()?))
     }
 }
 
@@ -220,6 +248,8 @@ pub struct RevisionProxy {
 pub enum CredentialUse<'a> {
     /// A header with this name, whose value is in a Secret.
     Header(&'a str, &'a SourceReference),
+    /// The same for a connection for own telemetry.
+    OwnHeader(&'a str, &'a SourceReference),
     /// The CA certificates that the agent uses to verify the server.
     Authorities(&'a SourceReference),
     /// The client certificate in the Secret with this name, with its private key and, unless it is self-signed, its CA.
@@ -231,7 +261,9 @@ impl CredentialUse<'_> {
     #[must_use]
     pub fn references(&self) -> Vec<SourceReference> {
         match self {
-            Self::Header(_, reference) | Self::Authorities(reference) => vec![(*reference).clone()],
+            Self::Header(_, reference) | Self::OwnHeader(_, reference) | Self::Authorities(reference) => {
+                vec![(*reference).clone()]
+            }
             Self::Certificate(secret) => [CERTIFICATE_KEY, PRIVATE_KEY_KEY, CA_CERTIFICATE_KEY]
                 .map(|key| SourceReference::secret(*secret, key))
                 .into(),
@@ -287,8 +319,31 @@ impl RevisionConnectionSettings {
 
     /// Returns all parts of the settings that refer to credentials.
     pub fn credential_uses(&self) -> impl Iterator<Item = CredentialUse<'_>> {
-        let destinations = self.destinations().map(|(_, connection)| connection);
-        self.opamp.iter().chain(destinations).flat_map(RevisionConnection::credential_uses)
+        let own = self.own_connections().flat_map(RevisionConnection::credential_uses).map(|it| match it {
+            CredentialUse::Header(name, reference) => CredentialUse::OwnHeader(name, reference),
+            other => other,
+        });
+        let others = self.other_connections.values().flat_map(|(connection, _)| connection.credential_uses());
+        self.opamp.iter().flat_map(RevisionConnection::credential_uses).chain(own).chain(others)
+    }
+
+    fn own_connections(&self) -> impl Iterator<Item = &RevisionConnection> {
+        [&self.own_metrics, &self.own_traces, &self.own_logs].into_iter().flatten()
+    }
+
+    /// Returns the headers of the connections for own telemetry.
+    pub fn own_headers(&self) -> impl Iterator<Item = &RevisionHeader> {
+        self.own_connections().flat_map(|connection| &connection.headers)
+    }
+
+    /// Copies the values of the headers of own telemetry. A header keeps its copy if `value` has none for it.
+    pub fn copy_own_headers(&mut self, value: impl Fn(&SourceReference) -> Option<String>) {
+        let connections = [&mut self.own_metrics, &mut self.own_traces, &mut self.own_logs].into_iter().flatten();
+        for header in connections.flat_map(|connection| &mut connection.headers) {
+            if let Some(text) = header.reference().and_then(&value) {
+                header.copy = Some(HeaderCopy { text });
+            }
+        }
     }
 
     /// Returns all references to credentials.
@@ -306,7 +361,7 @@ impl RevisionConnectionSettings {
 /// Copies all settings from the spec and fills in defaults. Returns a message if the spec is incomplete. The CRD
 /// rejects such a spec, but an object may be older than its rules.
 pub fn to_revision_settings(name: &str, spec: &ConnectionSettingsSpec) -> Result<RevisionConnectionSettings, String> {
-    let own = |own: &TelemetryConnection| connection(&own.endpoint, &own.options);
+    let own = |own: &TelemetryConnection| connection(&own.endpoint, &own.options).and_then(check_own_literals);
     let other = |OtherConnection { name, endpoint, other_settings, options }: &OtherConnection| {
         connection(endpoint, options).map(|connection| (name.clone(), (connection, other_settings.clone())))
     };
@@ -319,6 +374,15 @@ pub fn to_revision_settings(name: &str, spec: &ConnectionSettingsSpec) -> Result
         own_logs: spec.own_logs.as_ref().map(own).transpose()?,
         other_connections: spec.other_connections.iter().map(other).collect::<Result<_, _>>()?,
     })
+}
+
+fn check_own_literals(connection: RevisionConnection) -> Result<RevisionConnection, String> {
+    for header in &connection.headers {
+        if let HeaderValue::Literal(value) = &header.value {
+            check_own_header(value.as_bytes()).map_err(|fault| format!("header {} {fault}", header.name))?;
+        }
+    }
+    Ok(connection)
 }
 
 fn connection(endpoint: &str, spec: &ConnectionOptions) -> Result<RevisionConnection, String> {
@@ -344,7 +408,7 @@ pub(super) fn headers(headers: &[SettingsHeader]) -> Result<Vec<RevisionHeader>,
             (Some(value), None) => HeaderValue::Literal(value.clone()),
             (None, None) => return Err(format!("header {name} has neither value nor valueFrom")),
         };
-        Ok(RevisionHeader { name: name.clone(), value })
+        Ok(RevisionHeader { name: name.clone(), value, copy: None })
     };
     headers.iter().map(header).collect()
 }
@@ -422,8 +486,11 @@ mod tests {
             "heartbeatInterval": "1m30s",
         }))
         .expect("it is complete");
-        let literal =
-            |name: &str, value: &str| RevisionHeader { name: name.into(), value: HeaderValue::Literal(value.into()) };
+        let literal = |name: &str, value: &str| RevisionHeader {
+            name: name.into(),
+            value: HeaderValue::Literal(value.into()),
+            copy: None,
+        };
         let token = SourceReference::secret("edge-token", "header");
         let expected = RevisionConnectionSettings {
             name: "edge".into(),
@@ -431,7 +498,7 @@ mod tests {
                 endpoint: "wss://a".into(),
                 headers: vec![
                     literal("X", "1"),
-                    RevisionHeader { name: "Authorization".into(), value: HeaderValue::Reference(token) },
+                    RevisionHeader { name: "Authorization".into(), value: HeaderValue::Reference(token), copy: None },
                 ],
                 certificate: RevisionCertificate::Secret("client".into()),
                 tls: Some(RevisionTls {

@@ -17,13 +17,12 @@ use std::{
 
 use bytes::Bytes;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
-use kube_core::{Resource, ResourceExt};
 use opamp::{memory::Reservation, offers::OfferHash};
 use opamp_operator_api::{agent_fleet::AgentFleet, enrollment::ENROLLMENT_TOKEN_TYPE};
 
 use super::{
     connection_settings::{CredentialUse, SourceReference},
-    revision_secret::owned_secret,
+    revision_secret::fleet_secret,
     secret_redactor::{MIN_SECRET_BYTES, SecretRedactor},
 };
 
@@ -54,8 +53,7 @@ pub struct ValuesTooLarge(String);
 
 /// Returns the name of the Secret that holds a fleet's credentials.
 #[must_use]
-pub fn credentials_secret_name(fleet_uid: &str) -> String {
-    let fleet: String = fleet_uid.chars().filter(|character| *character != '-').take(8).collect();
+pub fn credentials_secret_name(fleet: &str) -> String {
     format!("{CREDENTIALS_PREFIX}{fleet}")
 }
 
@@ -119,24 +117,23 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Creates the credentials of the fleet with the UID `owner`.
+    /// Creates the credentials of the fleet with the name `owner`.
     #[must_use]
     pub fn new(owner: &str, values: &BTreeMap<SourceReference, Credential>) -> Self {
         let entries = values.iter().map(|(reference, credential)| (digest(reference), credential.clone()));
         Self::from_entries(owner.into(), entries.collect())
     }
 
-    /// Reads a Secret of the type [`CREDENTIALS_TYPE`]. Returns `None` if no fleet owns it. Ignores unknown keys.
+    /// Reads a Secret of the type [`CREDENTIALS_TYPE`]. Returns `None` if its name is not that of a fleet's
+    /// credentials. Ignores unknown keys.
     #[must_use]
     pub fn from_secret(secret: &Secret) -> Option<Self> {
-        let owners = secret.owner_references();
-        let kind = AgentFleet::kind(&());
-        let owner = owners.iter().find(|owner| owner.kind == kind)?;
+        let owner = secret.metadata.name.as_deref()?.strip_prefix(CREDENTIALS_PREFIX)?;
         let values = secret.data.iter().flatten().map(|(key, value)| (key.as_str(), &value.0[..]));
-        Some(Self::from_data(&owner.uid, values))
+        Some(Self::from_data(owner, values))
     }
 
-    /// Reads the data of the Secret that belongs to the fleet with the UID `owner`.
+    /// Reads the data of the Secret that belongs to the fleet with the name `owner`.
     #[must_use]
     pub fn from_data<'a>(owner: &str, values: impl Iterator<Item = (&'a str, &'a [u8])>) -> Self {
         let values: BTreeMap<&str, &[u8]> = values.collect();
@@ -198,12 +195,6 @@ impl Credentials {
         self.entries == other.entries && self.redactor == other.redactor
     }
 
-    /// Returns the UID of the fleet.
-    #[must_use]
-    pub fn owner(&self) -> &str {
-        &self.owner
-    }
-
     /// Returns the value for a reference, unless it is empty.
     #[must_use]
     pub fn get(&self, reference: &SourceReference) -> Option<&Bytes> {
@@ -252,7 +243,7 @@ impl Credentials {
         Self::from_entries(self.owner, entries)
     }
 
-    /// Creates the Secret in the fleet's namespace, owned by the fleet. An annotation lists the keys of these
+    /// Creates the Secret in the fleet's namespace. An annotation lists the keys of these
     /// `references`.
     #[must_use]
     pub fn to_secret(&self, fleet: &AgentFleet, references: &BTreeSet<SourceReference>) -> Secret {
@@ -269,7 +260,7 @@ impl Credentials {
         if !self.redacted.is_empty() {
             data.insert(REDACTED_KEY.into(), ByteString(serde_json::json!(self.redacted).to_string().into()));
         }
-        let mut secret = owned_secret(fleet, credentials_secret_name(&self.owner), CREDENTIALS_TYPE, data);
+        let mut secret = fleet_secret(fleet, credentials_secret_name(&self.owner), CREDENTIALS_TYPE, data);
         let explained = explained.collect::<Vec<_>>().join("\n");
         secret.metadata.annotations = Some(BTreeMap::from([(REFERENCES_ANNOTATION.into(), explained)]));
         secret
@@ -320,6 +311,7 @@ fn digest(reference: &SourceReference) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kube_core::ResourceExt as _;
 
     fn fleet() -> AgentFleet {
         let spec = serde_json::from_value(serde_json::json!({"selector": {}})).unwrap();
@@ -342,7 +334,7 @@ mod tests {
     fn credentials() -> Credentials {
         let credential = |kind, value: &'static str| Credential { kind, value: value.into() };
         Credentials::new(
-            UID,
+            "edge",
             &BTreeMap::from([
                 (header(), credential(CredentialKind::EnrollmentToken, "Bearer token-canary")),
                 (password(), credential(CredentialKind::Value, "Basic proxy-canary")),
@@ -355,15 +347,15 @@ mod tests {
     }
 
     #[test]
-    fn credentials_secret_has_its_fleet_as_owner_and_explains_its_keys() {
+    fn credentials_secret_outlives_its_fleet_and_explains_its_keys() {
         let secret = stored();
-        assert_eq!(secret.name_any(), "opamp-credentials-0c1d2e3f");
+        assert_eq!(secret.name_any(), "opamp-credentials-edge");
         assert_eq!(
             (secret.namespace().as_deref(), secret.type_.as_deref()),
             (Some("telemetry"), Some(CREDENTIALS_TYPE))
         );
         assert_eq!(secret.labels()["opamp.dev/fleet"], "edge");
-        assert_eq!((secret.owner_references()[0].uid.as_str(), secret.immutable), (UID, None));
+        assert_eq!((secret.owner_references().len(), secret.immutable), (0, None));
         // SHA-256 of "Secret\0edge-token\0header".
         let digest = "219d70ebcde1e7e5bf26c4efa693f2fe3a29fa3df5e33679f5d498c7978b2d4b";
         let explained = &secret.annotations()[REFERENCES_ANNOTATION];
@@ -384,10 +376,10 @@ mod tests {
     }
 
     #[test]
-    fn rejects_a_credentials_secret_without_an_owner() {
-        let mut ownerless = stored();
-        ownerless.metadata.owner_references = None;
-        assert_eq!(Credentials::from_secret(&ownerless), None);
+    fn rejects_a_credentials_secret_with_another_name() {
+        let mut renamed = stored();
+        renamed.metadata.name = Some("edge".into());
+        assert_eq!(Credentials::from_secret(&renamed), None);
         let mut strange = stored();
         strange.data = Some(BTreeMap::from([("password".into(), ByteString(b"x".to_vec()))]));
         assert!(Credentials::from_secret(&strange).unwrap().is_empty(), "keys of other forms do not count");

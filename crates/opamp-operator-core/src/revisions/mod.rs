@@ -15,6 +15,7 @@ pub mod packages;
 pub mod references;
 pub mod revision;
 pub mod revision_secret;
+pub mod rotation;
 pub mod secret_redactor;
 pub mod template;
 pub mod validation;

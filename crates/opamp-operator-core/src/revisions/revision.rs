@@ -1,7 +1,10 @@
 //! An immutable revision of what a fleet offers, identified by the hash of its content. It contains everything that is
 //! needed to compute the files of an agent from its attributes.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use bytes::Bytes;
 use opamp::{capabilities::CapabilitySet, memory::decoded_json_bytes, offers::OfferKind};
@@ -14,7 +17,7 @@ use sha2::{Digest, Sha256};
 
 use super::{
     base64_text,
-    connection_settings::{CredentialUse, RevisionConnectionSettings, SourceReference},
+    connection_settings::{CredentialUse, RevisionConnectionSettings, RevisionHeader, SourceReference},
     packages::{RevisionPackage, artifact_for, has_new_packages},
     yaml::Quoting,
 };
@@ -107,6 +110,9 @@ pub struct RevisionValue {
     pub origin: ContentOrigin,
     /// The text itself.
     pub text: String,
+    /// The key of the Secret that the text comes from, so that the leader notices a new value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<SourceReference>,
 }
 
 impl fmt::Debug for RevisionValue {
@@ -150,6 +156,24 @@ pub enum ContentOrigin {
     ConfigMap,
     /// A key of a Secret. Messages never quote it, and it is offered only if [`SecretContent`] allows it.
     Secret,
+}
+
+/// The content of one RemoteConfig, ConnectionSettings or AgentPackage. It is the same in all fleets that name the object.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct InputVersion {
+    /// The kind and the name of the object, such as `RemoteConfig base`.
+    pub object: String,
+    digest: [u8; 32],
+}
+
+impl InputVersion {
+    /// Identifies an object with this content.
+    #[must_use]
+    pub fn new(kind: &str, name: &str, content: &impl Serialize) -> Self {
+        // Strings, lists and maps with string keys are always JSON.
+        let json = serde_json::to_vec(content).unwrap_or_default();
+        Self { object: format!("{kind} {name}"), digest: Sha256::digest(json).into() }
+    }
 }
 
 /// The SHA-256 hash of a revision's canonical form.
@@ -236,6 +260,31 @@ impl Revision {
         self.credential_uses().flat_map(|it| it.references())
     }
 
+    /// Returns the references to those credentials that agents get without a new revision.
+    pub fn live_references(&self) -> impl Iterator<Item = SourceReference> {
+        let copied: Vec<_> = self.own_headers().filter_map(RevisionHeader::reference).collect();
+        self.references().filter(move |reference| !copied.contains(&reference))
+    }
+
+    /// Returns the headers of the connections for own telemetry.
+    pub fn own_headers(&self) -> impl Iterator<Item = &RevisionHeader> {
+        self.opamp.iter().flat_map(RevisionConnectionSettings::own_headers)
+    }
+
+    /// Returns the versions of the objects that the revision is made of. This serializes the whole revision.
+    #[must_use]
+    pub fn input_versions(&self) -> BTreeSet<InputVersion> {
+        let mut versions = BTreeSet::new();
+        for entry in &self.entries {
+            // The selector belongs to the fleet.
+            let content = RevisionEntry { selector: None, ..entry.clone() };
+            versions.insert(InputVersion::new("RemoteConfig", &entry.name, &content));
+        }
+        versions.extend(self.opamp.iter().map(|it| InputVersion::new("ConnectionSettings", &it.name, it)));
+        versions.extend(self.packages.iter().map(|it| InputVersion::new("AgentPackage", &it.name, it)));
+        versions
+    }
+
     /// Returns whether an agent needs other prerequisites for this revision than for the previous one.
     pub fn has_new_prerequisites<'a>(
         &self,
@@ -263,7 +312,9 @@ impl Revision {
     pub fn secret_bytes(&self) -> usize {
         let files = self.entries.iter().flat_map(|entry| &entry.files).map(|file| (file.origin, file.body.len()));
         let values = self.entries.iter().flat_map(|entry| entry.values.values()).map(|it| (it.origin, it.text.len()));
-        files.chain(values).filter(|(origin, _)| *origin == ContentOrigin::Secret).map(|(_, bytes)| bytes).sum()
+        let from_secrets = files.chain(values).filter(|(origin, _)| *origin == ContentOrigin::Secret);
+        let headers = self.own_headers().filter_map(|header| header.copy.as_ref());
+        from_secrets.map(|(_, bytes)| bytes).chain(headers.map(|copy| copy.text.len())).sum()
     }
 
     /// Returns an upper bound of the memory of the revision in bytes. This serializes the whole revision.
@@ -336,7 +387,7 @@ mod tests {
     fn canonical_form_contains_template_values_only_if_present() {
         let mut with = revision(&[]);
         let without = String::from_utf8(with.canonical()).unwrap();
-        let value = RevisionValue { origin: ContentOrigin::Secret, text: "canary".into() };
+        let value = RevisionValue { origin: ContentOrigin::Secret, text: "canary".into(), secret: None };
         with.entries[0].values.insert("token".into(), value);
         let canonical = String::from_utf8(with.canonical()).unwrap();
         let values = r#"],"values":{"token":{"origin":"Secret","text":"canary"}}}]}"#;
@@ -365,7 +416,7 @@ mod tests {
     /// Settings with one field of each kind.
     fn settings() -> RevisionConnectionSettings {
         let secret = |name: &str, key: &str| SourceReference::secret(name, key);
-        let header = |name: &str, value| RevisionHeader { name: name.into(), value };
+        let header = |name: &str, value| RevisionHeader { name: name.into(), value, copy: None };
         RevisionConnectionSettings {
             name: "edge".into(),
             opamp: Some(RevisionConnection {

@@ -1,4 +1,7 @@
-//! Stores a revision in an immutable Secret that is named after its content and owned by its fleet.
+//! Stores a revision in an immutable Secret that is named after its fleet and its content.
+//!
+//! The Secret has no owner, and nothing in it depends on the fleet's UID. So a fleet that is restored, or deleted and
+//! created again, finds its revisions.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use flate2::{Compression, bufread::GzDecoder, write::GzEncoder};
 use k8s_openapi::{ByteString, api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
-use kube_core::{Resource, ResourceExt};
+use kube_core::ResourceExt;
 use opamp::memory::Reservation;
 use opamp_operator_api::{FLEET_LABEL, agent_fleet::AgentFleet};
 
@@ -75,9 +78,15 @@ impl fmt::Debug for PackedRevision {
 
 /// Returns the name of the Secret that holds a revision of a fleet. `short_hash` is the hash in the fleet's status.
 #[must_use]
-pub fn revision_secret_name(fleet_uid: &str, short_hash: &str) -> String {
-    let fleet: String = fleet_uid.chars().filter(|character| *character != '-').take(8).collect();
+pub fn revision_secret_name(fleet: &str, short_hash: &str) -> String {
     format!("{NAME_PREFIX}{fleet}-{short_hash}")
+}
+
+/// Returns whether the Secret with this name holds a revision of this fleet, and not of one whose name begins alike.
+#[must_use]
+pub fn is_revision_of(fleet: &str, secret: &str) -> bool {
+    let Some(hash) = secret.strip_prefix(&revision_secret_name(fleet, "")) else { return false };
+    hash.len() == 10 && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 impl Revision {
@@ -134,18 +143,18 @@ impl PackedRevision {
         Self { compressed: reservation.attach(self.compressed), ..self }
     }
 
-    /// Creates the Secret in the fleet's namespace, owned by the fleet. If the API server reports a conflict on
+    /// Creates the Secret in the fleet's namespace. If the API server reports a conflict on
     /// creation, the revision is already stored.
     #[must_use]
     pub fn to_secret(&self, fleet: &AgentFleet) -> Secret {
-        let name = revision_secret_name(&fleet.uid().unwrap_or_default(), &self.hash.short());
+        let name = revision_secret_name(&fleet.name_any(), &self.hash.short());
         let data = BTreeMap::from([(CONTENT_KEY.into(), ByteString(self.compressed.to_vec()))]);
-        Secret { immutable: Some(true), ..owned_secret(fleet, name, REVISION_TYPE, data) }
+        Secret { immutable: Some(true), ..fleet_secret(fleet, name, REVISION_TYPE, data) }
     }
 }
 
-/// Creates a Secret in the fleet's namespace, owned by the fleet.
-pub(super) fn owned_secret(
+/// Creates a Secret of a fleet. The leader deletes it a week after the fleet.
+pub(crate) fn fleet_secret(
     fleet: &AgentFleet,
     name: String,
     secret_type: &str,
@@ -159,7 +168,6 @@ pub(super) fn owned_secret(
                 (FLEET_LABEL.into(), fleet.name_any()),
                 (MANAGED_BY_LABEL.into(), MANAGED_BY.into()),
             ])),
-            owner_references: fleet.controller_owner_ref(&()).map(|owner| vec![owner]),
             ..ObjectMeta::default()
         },
         type_: Some(secret_type.into()),
@@ -207,15 +215,14 @@ mod tests {
     }
 
     #[test]
-    fn revision_secret_is_immutable_and_owned_by_its_fleet() {
+    fn revision_secret_is_immutable_and_outlives_its_fleet() {
         let revision = revision("a: 1");
         let secret = stored(&revision);
-        assert_eq!(secret.name_any(), format!("opamp-revision-0c1d2e3f-{}", revision.hash().short()));
+        assert_eq!(secret.name_any(), format!("opamp-revision-edge-{}", revision.hash().short()));
         assert_eq!(secret.namespace().as_deref(), Some("telemetry"));
         assert_eq!((secret.type_.as_deref(), secret.immutable), (Some("opamp.dev/revision"), Some(true)));
         assert_eq!(secret.labels()["opamp.dev/fleet"], "edge");
-        let owner = &secret.owner_references()[0];
-        assert_eq!((owner.kind.as_str(), owner.controller), ("AgentFleet", Some(true)));
+        assert_eq!(secret.owner_references(), [], "the garbage collector would delete it with its fleet");
     }
 
     #[test]

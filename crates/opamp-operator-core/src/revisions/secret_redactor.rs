@@ -232,6 +232,9 @@ impl SecretRedactor {
                 found.add_secret(&value.text);
             }
         }
+        for copy in revision.own_headers().filter_map(|header| header.copy.as_ref()) {
+            found.add_secret(&copy.text);
+        }
         let mut filtered_bytes = 0;
         for text in revision.entries.iter().flat_map(filtered_secrets) {
             // Filters can multiply the size of a value. No agent gets more than this.
@@ -540,7 +543,7 @@ service:
 
     #[test]
     fn redacts_template_values_from_secrets() {
-        let value = |text: &str, origin| RevisionValue { origin, text: text.into() };
+        let value = |text: &str, origin| RevisionValue { origin, text: text.into(), secret: None };
         for (case, text, reported, expected) in [
             ("a word", "detailed\n", "detailed: 1", "[redacted]: 1"),
             ("a name that is a key as well", "exporters", "exporters", "[redacted]"),
@@ -569,8 +572,11 @@ service:
             ("lower", "a: ab3$x&y7k", "a: [redacted]"),
             ("replace('$', '$$')", "a: aB3$$x&Y7k", "a: [redacted]"),
         ] {
-            let values =
-                [("it".into(), RevisionValue { origin: ContentOrigin::Secret, text: "aB3$x&Y7k".into() })].into();
+            let values = [(
+                "it".into(),
+                RevisionValue { origin: ContentOrigin::Secret, text: "aB3$x&Y7k".into(), secret: None },
+            )]
+            .into();
             let files = vec![file(ContentOrigin::ConfigMap, format!("a: {{{{ values.it | {filter} }}}}").as_bytes())];
             let entry = RevisionEntry { template: TemplateMode::Jinja, files, values, ..RevisionEntry::default() };
             let redactor = SecretRedactor::of(&Revision { entries: vec![entry], ..Revision::default() });

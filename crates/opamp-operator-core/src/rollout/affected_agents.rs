@@ -10,7 +10,6 @@ use std::{
 use opamp::{
     InstanceUid, memory::MemoryAccount, messages::AgentCapabilities as Capability, reports::Attributes, text::shorten,
 };
-use opamp_operator_api::rollout::RolloutStatus;
 
 use crate::{
     agent_facts::AgentFacts,
@@ -20,7 +19,7 @@ use crate::{
     },
     revisions::revision::SecretContent,
     rollout::{
-        order::Bucket,
+        order::{AgentOrder, Bucket},
         progress::{FAILURE_LIMIT, OfferProgress},
     },
 };
@@ -45,10 +44,22 @@ impl AffectedAgent {
         if self.gets_settings { self.agent.progress_with_settings() } else { &self.agent.progress }
     }
 
-    /// Returns the number that the threshold of this rollout is compared with.
+    /// Returns the number that the threshold of a rollout is compared with.
     #[must_use]
-    pub fn position(&self, rollout: &RolloutStatus) -> Bucket {
-        self.bucket.canaries_first(rollout.selector.as_ref(), |key| self.agent.attributes.get(key))
+    pub fn position(&self, order: &AgentOrder) -> Bucket {
+        order.position(&self.agent.uid, self.bucket, |key| self.agent.attributes.get(key))
+    }
+
+    /// Returns whether a step can choose the agent.
+    #[must_use]
+    pub fn is_available(&self) -> bool {
+        self.agent.is_connected() && self.error.is_none()
+    }
+
+    /// Returns whether the leader cannot tell what the agent gets, because it lacks its attributes.
+    #[must_use]
+    pub fn is_unplaced(&self) -> bool {
+        self.agent.lacks_attributes && self.agent.is_unknown
     }
 }
 
@@ -61,8 +72,6 @@ pub struct RevisionComparison {
     files: HashMap<InstanceUid, FilesComparison>,
     /// The files of the last agent in both revisions. The next agent probably gets the same ones.
     last_files: Vec<Arc<AgentFiles>>,
-    /// The fleet for which `files` contains the buckets.
-    fleet_uid: String,
 }
 
 /// The result for the files of one agent. It is valid while the agent has these attributes.
@@ -78,7 +87,7 @@ impl RevisionComparison {
     /// Creates a comparison without results. `current` is `None` for the first revision of a fleet.
     #[must_use]
     pub fn new(current: Option<Arc<LoadedRevision>>, update: Arc<LoadedRevision>, secrets: SecretContent) -> Self {
-        Self { current, update, secrets, files: HashMap::new(), last_files: Vec::new(), fleet_uid: String::new() }
+        Self { current, update, secrets, files: HashMap::new(), last_files: Vec::new() }
     }
 
     /// Returns whether both compare the same revisions, so that the results of one are valid for the other.
@@ -110,11 +119,7 @@ impl RevisionComparison {
     }
 
     /// Returns the affected members in the same order.
-    pub fn affected(&mut self, members: &[Arc<AgentFacts>], fleet_uid: &str) -> Vec<AffectedAgent> {
-        if self.fleet_uid != fleet_uid {
-            self.fleet_uid = fleet_uid.into();
-            self.files.values_mut().for_each(|files| files.bucket = None);
-        }
+    pub fn affected(&mut self, members: &[Arc<AgentFacts>]) -> Vec<AffectedAgent> {
         if self.files.len() > members.len() {
             let current: HashSet<_> = members.iter().map(|agent| agent.uid).collect();
             self.files.retain(|uid, _| current.contains(uid));
@@ -135,7 +140,7 @@ impl RevisionComparison {
             if gets_files || gets_settings || may_be_affected || self.has_new_prerequisites(agent) {
                 affected.push(AffectedAgent {
                     agent: Arc::clone(agent),
-                    bucket: *files.bucket.get_or_insert_with(|| Bucket::of(&agent.uid, fleet_uid, &update)),
+                    bucket: *files.bucket.get_or_insert_with(|| Bucket::of(&agent.uid, &update)),
                     gets_settings,
                     error: if gets_files { files.error.clone() } else { None },
                 });
@@ -221,7 +226,7 @@ mod tests {
     fn member_that_is_sent_nothing_is_not_affected() {
         let empty = Arc::new(LoadedRevision::new(Revision::default().hash(), Revision::default()));
         let mut comparison = RevisionComparison::new(Some(template("a: 1")), empty, SecretContent::Offered);
-        assert!(comparison.affected(&facts([member(1)]), "edge-uid").is_empty());
+        assert!(comparison.affected(&facts([member(1)])).is_empty());
     }
 
     #[test]
@@ -237,7 +242,7 @@ mod tests {
             let mut agent: Value = member(1);
             agent["status"]["attributes"] = json!({"nonIdentifying": attributes});
             agent["status"]["capabilities"] = json!([capability]);
-            let affected = comparison.affected(&facts([agent]), "edge-uid");
+            let affected = comparison.affected(&facts([agent]));
             assert_eq!(affected.first().map(|member| member.error.is_some()), has_error, "{case}");
             assert!(affected.iter().all(|member| !member.gets_settings), "{case}");
         }
@@ -255,7 +260,7 @@ mod tests {
             let affected = ["AcceptsOpAMPConnectionSettings", "ReportsOwnLogs"].map(|capability| {
                 let mut agent = member(1);
                 agent["status"]["capabilities"] = json!([capability]);
-                comparison.affected(&facts([agent]), "edge-uid").len()
+                comparison.affected(&facts([agent])).len()
             });
             assert_eq!(affected, expected);
         }

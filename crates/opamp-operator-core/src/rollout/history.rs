@@ -15,13 +15,12 @@ pub(super) fn set_update(status: &mut AgentFleetStatus, hash: &str, commit: Opti
     if outcome(status) == Some(RevisionOutcome::Progressing) {
         set_outcome(status, RevisionOutcome::Superseded);
     }
-    let known = status.revisions.iter().position(|record| record.hash == hash);
-    let known = known.map(|place| status.revisions.remove(place));
-    let (created_at, commit) =
-        known.map_or_else(|| (Time(now), commit.map(Into::into)), |it| (it.created_at, it.commit));
-    status
-        .revisions
-        .insert(0, RevisionRecord { hash: hash.into(), created_at, commit, outcome: RevisionOutcome::Progressing });
+    let outcome = RevisionOutcome::Progressing;
+    let record = match status.revisions.iter().position(|record| record.hash == hash) {
+        Some(place) => RevisionRecord { outcome, ..status.revisions.remove(place) },
+        None => RevisionRecord { hash: hash.into(), created_at: Time(now), commit: commit.map(Into::into), outcome },
+    };
+    status.revisions.insert(0, record);
     status.update_revision = Some(short(hash).into());
 }
 
@@ -36,11 +35,61 @@ pub(super) fn set_outcome(status: &mut AgentFleetStatus, outcome: RevisionOutcom
     }
 }
 
-/// Returns whether this revision was completed just before the current one.
-pub(super) fn is_previous(status: &AgentFleetStatus, hash: &str) -> bool {
+pub(super) fn current_outcome(status: &AgentFleetStatus) -> Option<RevisionOutcome> {
+    Some(status.revisions.iter().find(|record| is_current(status, record))?.outcome)
+}
+
+/// Returns the complete hash of the current revision.
+pub(super) fn current_hash(status: &AgentFleetStatus) -> Option<String> {
+    Some(status.revisions.iter().find(|record| is_current(status, record))?.hash.clone())
+}
+
+pub(super) fn set_current_outcome(status: &mut AgentFleetStatus, outcome: RevisionOutcome) {
+    if let Some(place) = status.revisions.iter().position(|record| is_current(status, record)) {
+        status.revisions[place].outcome = outcome;
+    }
+}
+
+/// Records that a user goes back from the current revision. If it is asked for again, it takes all steps.
+pub(super) fn undo_current(status: &mut AgentFleetStatus) {
+    if current_outcome(status) == Some(RevisionOutcome::Completed) {
+        set_current_outcome(status, RevisionOutcome::Undone);
+    }
+}
+
+/// Records that the fleet stays with its current revision, although a user has tried to undo it.
+pub(super) fn keep_current(status: &mut AgentFleetStatus) {
+    if current_outcome(status) == Some(RevisionOutcome::Undone) {
+        set_current_outcome(status, RevisionOutcome::Completed);
+    }
+}
+
+fn is_current(status: &AgentFleetStatus, record: &RevisionRecord) -> bool {
+    status.current_revision.as_deref() == Some(short(&record.hash))
+}
+
+pub(super) fn is_current_untried(status: &AgentFleetStatus) -> bool {
+    current_outcome(status) == Some(RevisionOutcome::Untried)
+}
+
+/// Returns the short hash of the current revision, if an agent has run it.
+#[must_use]
+pub fn good_revision(status: &AgentFleetStatus) -> Option<&str> {
+    if is_current_untried(status) {
+        return None;
+    }
+    status.current_revision.as_deref()
+}
+
+/// Returns the record of the revision that was completed just before the current one.
+#[must_use]
+pub fn previous(status: &AgentFleetStatus) -> Option<&RevisionRecord> {
     let mut completed = status.revisions.iter().filter(|record| record.outcome == RevisionOutcome::Completed);
-    let previous = completed.find(|record| Some(short(&record.hash)) != status.current_revision.as_deref());
-    previous.is_some_and(|record| record.hash == hash)
+    completed.find(|record| !is_current(status, record))
+}
+
+pub(super) fn is_previous(status: &AgentFleetStatus, hash: &str) -> bool {
+    previous(status).is_some_and(|record| record.hash == hash)
 }
 
 /// Returns whether the last rollout of this revision was completed.
@@ -48,17 +97,12 @@ pub(super) fn is_completed(status: &AgentFleetStatus, hash: &str) -> bool {
     status.revisions.iter().any(|record| record.hash == hash && record.outcome == RevisionOutcome::Completed)
 }
 
-/// Records that a user has undone the current revision. If it comes back, it must use the steps.
-pub(super) fn supersede_current(status: &mut AgentFleetStatus) {
-    let current = status.current_revision.as_deref();
-    if let Some(record) = status.revisions.iter_mut().find(|record| Some(short(&record.hash)) == current) {
-        record.outcome = RevisionOutcome::Superseded;
-    }
-}
-
 /// Removes revisions beyond the limit: first those that were never completed, then the oldest.
 pub(super) fn truncate(status: &mut AgentFleetStatus, spec: &AgentFleetSpec) {
-    let used = [&status.current_revision, &status.update_revision, &spec.revision].map(Option::as_deref);
+    // A promotion can replace the last good revision with one that has never run.
+    let last_good = if is_current_untried(status) { previous(status).map(|record| short(&record.hash)) } else { None };
+    let used =
+        [status.current_revision.as_deref(), status.update_revision.as_deref(), spec.revision.as_deref(), last_good];
     let mut unused = status.revisions.clone();
     unused.retain(|record| !used.contains(&Some(short(&record.hash))));
     unused.sort_by_key(|record| record.outcome != RevisionOutcome::Completed);

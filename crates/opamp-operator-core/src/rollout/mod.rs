@@ -4,20 +4,28 @@
 //! |---|---|
 //! | Whose offer changes? | [`affected_agents`] |
 //! | In which order do they get the update, and who has it now? | [`order`] |
-//! | Since when does an agent have its revision, and how often has it restarted? | [`offered_revision`] |
+//! | Since when does an agent have its revision, and how did it do before? | [`offered_revision`] |
 //! | What has the agent done with its offers? | [`progress`], [`offer_kinds`] |
-//! | Has the update succeeded or failed on this agent? | [`verdict`] |
-//! | Does the step pass, wait or stop? What do the commands of users do? | [`planner`] |
+//! | Has the update succeeded or failed on this agent? | [`verdict`]; [`results`] adds them up |
+//! | Does the step pass, wait or stop? | [`gate`] |
 //! | Who is in the next step, and in its next wave? | [`steps`]; [`preview`] lists all steps in advance |
-//! | Which revisions are kept? | [`history`] |
-//! | What do users read about it? | [`readiness`] |
+//! | Must the fleet wait for others with the same edit? | [`shared_edit`] |
+//! | What do an edit and a command ask for? | [`requests`] |
+//! | How does each decision change the status? | [`transitions`] |
+//! | Which revisions are kept, and has an agent run the current one? | [`history`], [`evidence`] |
+//! | Does a plan come before all other work? | [`urgency`] |
+//! | What do users read about it? | [`readiness`], [`message`] |
 //!
-//! The leader calls [`planner::advance`] through [`crate::fleets::plan`], and writes the threshold into the fleet's
-//! status. Each replica compares its agents with the threshold in [`FleetSnapshot::assign`](crate::fleets::FleetSnapshot::assign),
-//! and sends their results to the leader as [`AgentFacts`](crate::agent_facts::AgentFacts).
+//! [`planner::advance`] asks these questions in order. The leader calls it through [`crate::fleets::plan`], and writes
+//! the threshold into the fleet's status. Each replica compares its agents with the threshold in
+//! [`FleetSnapshot::assign`](crate::fleets::FleetSnapshot::assign), and sends their results to the leader as
+//! [`AgentFacts`](crate::agent_facts::AgentFacts).
 
 pub mod affected_agents;
+mod evidence;
+mod gate;
 pub mod history;
+pub mod message;
 pub mod offer_kinds;
 pub mod offered_revision;
 pub mod order;
@@ -25,7 +33,12 @@ pub mod planner;
 pub mod preview;
 pub mod progress;
 pub mod readiness;
+pub mod requests;
+mod results;
+pub mod shared_edit;
 mod steps;
 #[cfg(test)]
 mod tests;
+mod transitions;
+pub mod urgency;
 mod verdict;

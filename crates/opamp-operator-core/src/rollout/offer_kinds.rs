@@ -22,7 +22,12 @@ pub struct ResultRules {
 
 const REMOTE_CONFIG: ResultRules = ResultRules {
     refusals: &[AgentReason::ConfigFailed, AgentReason::TemplateFailed, AgentReason::ComponentMissing],
-    unfinished: &[AgentReason::Applying, AgentReason::NoRevision, AgentReason::OfferOverBudget],
+    unfinished: &[
+        AgentReason::Applying,
+        AgentReason::NotRunning,
+        AgentReason::NoRevision,
+        AgentReason::OfferOverBudget,
+    ],
     prerequisite: None,
     count: |_, _| {},
 };

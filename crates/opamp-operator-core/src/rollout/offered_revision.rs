@@ -1,17 +1,27 @@
 //! The revision that a replica offers to one agent, and what has happened to the agent since, which verdicts read.
 
-use jiff::{SignedDuration, Timestamp};
-use opamp_operator_api::{condition::ConditionStatus, reasons::AgentReason, rollout::RESTART_WINDOW};
+use std::time::Duration;
 
-use super::offer_kinds::prerequisites;
+use jiff::{SignedDuration, Timestamp};
+use opamp_operator_api::{
+    condition::ConditionStatus,
+    reasons::AgentReason,
+    rollout::{HealthBaseline, RESTART_WINDOW},
+};
+
+use super::{offer_kinds::prerequisites, progress::OfferProgress, verdict::after};
 use crate::{
-    agent_facts::{AgentFacts, RevisionFacts},
+    agent_facts::{AgentFacts, Delivery, Download, RevisionFacts},
     fleets::FleetEntry,
     revisions::revision::RevisionHash,
 };
 
 /// New start times within this period are one restart. A supervisor reports its own, and then that of its collector.
 const RESTART_DURATION: SignedDuration = SignedDuration::from_millis(1_500);
+
+/// An offer that is sent later than this after its assignment starts the soak and the deadlines again. Usually it is
+/// sent at once, and a second time would only cost a write.
+const PROMPT_DELIVERY: SignedDuration = SignedDuration::from_secs(2);
 
 /// The revision that a fleet offers to an agent.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -24,6 +34,17 @@ pub struct OfferedRevision {
     pub rollout_epoch: i64,
     /// The attempt that rolls the revision out, or 0 if it is not the fleet's update revision.
     pub attempt: i64,
+    /// The revision with which the health of the agent is compared.
+    pub last_good: Option<GoodRevision>,
+}
+
+/// The current revision of a fleet, if an agent has run it.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct GoodRevision {
+    /// The first 10 hex digits of the revision's hash.
+    pub hash: String,
+    /// How long an agent that returns to it may need to become healthy: the fleet's progress deadline.
+    pub recovery_period: Duration,
 }
 
 impl OfferedRevision {
@@ -32,7 +53,7 @@ impl OfferedRevision {
     pub fn new(fleet: &FleetEntry, revision: RevisionHash, rollout_epoch: i64) -> Self {
         let hash = revision.short();
         let attempt = fleet.attempt_of(&hash).map_or(0, |attempt| attempt.rollout_epoch);
-        Self { hash, fleet_uid: fleet.uid.clone(), rollout_epoch, attempt }
+        Self { hash, fleet_uid: fleet.uid.clone(), rollout_epoch, attempt, last_good: fleet.last_good.clone() }
     }
 
     /// Returns whether a status that shows this revision of this fleet and this rollout epoch is still correct.
@@ -45,18 +66,52 @@ impl OfferedRevision {
     /// Returns the revision for the `next` facts of an agent that is offered this one.
     #[must_use]
     pub fn follow(&self, previous: Option<&AgentFacts>, next: &AgentFacts, now: Timestamp) -> RevisionFacts {
-        let Some(previous) = previous else { return self.assigned_at(now) };
-        let same = previous.revision.as_ref().filter(|had| *had.hash == self.hash && *had.fleet_uid == self.fleet_uid);
-        match same {
-            Some(had) if self.is_shown_by(had.rollout_epoch) => had.clone().disturbed(previous, next, now),
-            // This is a retry, so the revision itself may be the reason why the agent is unhealthy now.
-            Some(had) => RevisionFacts { was_unhealthy: had.was_unhealthy, ..self.assigned_at(now) },
-            None => RevisionFacts { was_unhealthy: previous.is_unhealthy(), ..self.assigned_at(now) },
+        let Some(previous) = previous else { return self.with_baseline(self.assigned_at(now), next, now) };
+        let Some(had) = &previous.revision else { return self.with_baseline(self.assigned_at(now), next, now) };
+        // The agent may have been unhealthy for long without a change of its facts.
+        let had = self.with_baseline(had.clone(), previous, now);
+        let is_same = *had.hash == self.hash && *had.fleet_uid == self.fleet_uid;
+        if is_same && self.is_shown_by(had.rollout_epoch) {
+            return self.with_baseline(had.disturbed(previous, next, now), next, now);
         }
+        let baseline = match had.baseline {
+            HealthBaseline::Healthy if *had.hash != self.hash && !self.is_good(&had.hash) => HealthBaseline::Recovering,
+            baseline => baseline,
+        };
+        RevisionFacts { baseline, ..self.assigned_at(now) }
+    }
+
+    fn is_good(&self, hash: &str) -> bool {
+        self.last_good.as_ref().is_some_and(|good| good.hash == hash)
+    }
+
+    /// Records the health of an agent while it runs the last good revision. Any other revision may be the cause of its
+    /// health, and so excuses nothing.
+    fn with_baseline(&self, revision: RevisionFacts, agent: &AgentFacts, now: Timestamp) -> RevisionFacts {
+        let Some(good) = &self.last_good else { return revision };
+        if *revision.hash != good.hash || agent.progress != OfferProgress::Applied {
+            return revision;
+        }
+        if !agent.is_unhealthy() {
+            return RevisionFacts { baseline: HealthBaseline::Healthy, ..revision };
+        }
+        if revision.baseline == HealthBaseline::Recovering && now < after(revision.since, good.recovery_period) {
+            return revision;
+        }
+        RevisionFacts { baseline: HealthBaseline::Unhealthy, ..revision }
     }
 
     fn assigned_at(&self, now: Timestamp) -> RevisionFacts {
-        RevisionFacts::assigned(&self.hash, &self.fleet_uid, self.rollout_epoch, now)
+        let assigned = RevisionFacts::assigned(&self.hash, &self.fleet_uid, self.rollout_epoch, now);
+        RevisionFacts { delivery: Delivery::Awaited, ..assigned }
+    }
+}
+
+impl AgentFacts {
+    /// Returns whether the agent has a revision, but has not been sent any of it.
+    #[must_use]
+    pub fn awaits_delivery(&self) -> bool {
+        self.revision.as_ref().is_some_and(|revision| revision.delivery == Delivery::Awaited)
     }
 }
 
@@ -70,7 +125,9 @@ impl RevisionFacts {
             rollout_epoch,
             since: now,
             undisturbed_since: now,
-            was_unhealthy: false,
+            delivery: Delivery::NotNeeded,
+            baseline: HealthBaseline::Healthy,
+            download: None,
             restarts: 0,
             restarted_at: None,
             expects_restart: false,
@@ -101,6 +158,25 @@ impl RevisionFacts {
             self.undisturbed_since = now;
         }
         self
+    }
+
+    /// Records that an offer has been sent to the agent.
+    pub fn record_offer(&mut self, now: Timestamp) {
+        if self.delivery != Delivery::Awaited {
+            return;
+        }
+        self.delivery = Delivery::Sent;
+        if now.duration_since(self.since) > PROMPT_DELIVERY {
+            self.undisturbed_since = now;
+        }
+    }
+
+    /// Records how far the agent has got with the downloads of its packages. Only a new maximum is progress, so an
+    /// agent can extend its deadline at most 100 times.
+    pub fn record_download(&mut self, percent: u8, now: Timestamp) {
+        if percent > self.download.map_or(0, |download| download.percent) {
+            self.download = Some(Download { percent, at: now });
+        }
     }
 
     pub(crate) fn count_restart(&mut self, now: Timestamp) {

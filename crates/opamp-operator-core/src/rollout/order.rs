@@ -7,18 +7,18 @@ use opamp::InstanceUid;
 use opamp_operator_api::{rollout::RolloutStatus, selector::AttributeSelector};
 use sha2::{Digest, Sha256};
 
-/// The position of an agent in the rollout order of a revision.
+/// A position in the order in which agents get an update.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Bucket(u64);
 
 impl Bucket {
-    /// Returns the first eight bytes, big-endian, of the SHA-256 hash of: the fleet's UID, the short hash of the update
-    /// revision as in `status.updateRevision`, a zero byte, and the 16 bytes of the agent's UID. Including the revision
-    /// changes the order for each rollout, so that it is not always the same agents that are updated first.
+    /// Returns the first eight bytes, big-endian, of the SHA-256 hash of: the short hash of the update revision as in
+    /// `status.updateRevision`, a zero byte, and the 16 bytes of the agent's UID. Including the revision changes the
+    /// order for each rollout, so that it is not always the same agents that are updated first. Nothing in it changes
+    /// when the fleet is restored.
     #[must_use]
-    pub fn of(uid: &InstanceUid, fleet_uid: &str, update_revision: &str) -> Self {
+    pub fn of(uid: &InstanceUid, update_revision: &str) -> Self {
         let digest: [u8; 32] = Sha256::new()
-            .chain_update(fleet_uid)
             .chain_update(update_revision)
             .chain_update([0])
             .chain_update(uid.as_bytes())
@@ -26,15 +26,43 @@ impl Bucket {
             .into();
         Self(digest.first_chunk().map_or(0, |head| u64::from_be_bytes(*head)))
     }
+}
 
-    /// Moves the agents that the selector of a first step matches below [`Threshold::CANARIES`], and all others above.
+/// Which agents an attempt puts before all others.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct AgentOrder {
+    /// The agents that the leader has chosen for the first step.
+    pub canaries: Vec<InstanceUid>,
+    /// The selector of the first step.
+    pub selector: Option<AttributeSelector>,
+}
+
+impl AgentOrder {
+    /// Returns the order of the attempt in a status.
     #[must_use]
-    pub fn canaries_first<'a>(
-        self,
-        selector: Option<&AttributeSelector>,
+    pub fn of(rollout: &RolloutStatus) -> Self {
+        let canaries = rollout.canaries.iter().filter_map(|name| InstanceUid::from_name(name)).collect();
+        Self { canaries, selector: rollout.internal.selector.clone() }
+    }
+
+    /// Returns the number that thresholds are compared with, for an agent with this bucket and these attributes.
+    #[must_use]
+    pub fn position<'a>(
+        &self,
+        uid: &InstanceUid,
+        bucket: Bucket,
         attribute: impl Fn(&str) -> Option<&'a str>,
-    ) -> Self {
-        selector.map_or(self, |selector| Self((self.0 >> 1) | (u64::from(!selector.matches(attribute)) << 63)))
+    ) -> Bucket {
+        const UPPER_HALF: u64 = 1 << 63;
+        if self.canaries.contains(uid) {
+            return Bucket(0);
+        }
+        let position = match &self.selector {
+            None => bucket.0,
+            Some(selector) if selector.matches(attribute) => bucket.0 / 2,
+            Some(_) => UPPER_HALF + bucket.0 / 2,
+        };
+        Bucket(position.max(1))
     }
 }
 
@@ -51,8 +79,10 @@ pub enum Threshold {
 impl Threshold {
     /// No agent receives the update.
     pub const NONE: Self = Self::Below(0);
+    /// The canaries receive the update.
+    pub const CANARIES: Self = Self::Below(1);
     /// The agents that the selector of the first step matches receive the update.
-    pub const CANARIES: Self = Self::Below(1 << 63);
+    pub const SELECTED: Self = Self::Below(1 << 63);
 
     /// Returns the lowest threshold that includes this bucket.
     #[must_use]
@@ -64,16 +94,16 @@ impl Threshold {
     /// read, all agents get the current revision.
     #[must_use]
     pub fn of(rollout: &RolloutStatus) -> Self {
-        Self::parse(&rollout.threshold).unwrap_or(Self::NONE)
+        Self::parse(&rollout.internal.threshold).unwrap_or(Self::NONE)
     }
 
     /// Returns the threshold that the step will reach, if it has waves left.
     #[must_use]
     pub fn target_of(rollout: &RolloutStatus) -> Option<Self> {
-        Self::parse(rollout.target_threshold.as_deref()?)
+        Self::parse(rollout.internal.target_threshold.as_deref()?)
     }
 
-    /// Reads `status.rollout.threshold`: `All`, or `0x` and hexadecimal digits. Returns `None` for any other text.
+    /// Reads `status.rollout.internal.threshold`: `All`, or `0x` and hexadecimal digits. Returns `None` for any other text.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         if text == "All" {
@@ -94,7 +124,7 @@ impl Threshold {
 }
 
 impl fmt::Display for Threshold {
-    /// Formats the threshold for `status.rollout.threshold`. It is a string because a JSON number cannot represent 64
+    /// Formats the threshold for `status.rollout.internal.threshold`. It is a string because a JSON number cannot represent 64
     /// bits.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -111,13 +141,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bucket_is_the_start_of_the_sha256_of_salt_zero_and_uid() {
-        // printf 'fleet-uid77aa0e1944\0\1\1…' | sha256sum
+    fn bucket_is_the_start_of_the_sha256_of_revision_zero_and_uid() {
+        // printf '77aa0e1944\0\1\1…' | sha256sum
         let uid = InstanceUid::from_wire(&[1; 16]).unwrap();
-        let mut bytes = b"fleet-uid77aa0e1944\0".to_vec();
+        let mut bytes = b"77aa0e1944\0".to_vec();
         bytes.extend_from_slice(&[1; 16]);
         let expected = Sha256::digest(&bytes);
-        let bucket = Bucket::of(&uid, "fleet-uid", "77aa0e1944");
+        let bucket = Bucket::of(&uid, "77aa0e1944");
         assert_eq!(bucket.0.to_be_bytes(), expected[..8]);
     }
 

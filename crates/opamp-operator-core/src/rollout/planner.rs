@@ -1,44 +1,35 @@
-//! Computes the next status of a rollout: starts an attempt for new content, follows the user's command, evaluates the
-//! agents, and then stops or passes the step.
+//! Computes the next status of a rollout. Other modules decide; this one asks them in order, and applies their answers.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube_core::ResourceExt as _;
 use opamp_operator_api::{
-    agent_fleet::{AgentFleet, AgentFleetStatus, RevisionOutcome},
-    condition::{ConditionType, find},
-    duration,
-    freeze::Freeze,
+    agent_fleet::{AgentFailure, AgentFleet, AgentFleetStatus, RevisionOutcome},
     reasons::FleetReason,
-    rollout::{
-        FailurePolicy, ROLLOUT_ANNOTATION, RolloutCommand, RolloutCounts, RolloutPhase, RolloutStatus, RolloutStep,
-        RolloutVerb,
-    },
+    rollout::{RolloutPace, RolloutPhase, RolloutVerb},
 };
 
 use super::{
-    history::{self, short},
-    steps::{NextStep, are_most_reconnecting, next_step, next_wave, substitute},
-    verdict::{StepCriteria, StepEvaluation, after, is_crash_loop, poll_deadline},
+    affected_agents::AffectedAgent,
+    evidence::Evidence,
+    gate::{Gate, Step},
+    history,
+    order::Threshold,
+    readiness::{Standing, ready_reason},
+    requests::{Edit, due_command, due_edit, has_new_content},
+    results::StepResults,
+    shared_edit::Hold,
+    steps::{NextStep, next_wave},
+    transitions::Rollout,
 };
 use crate::{
     agent_facts::{AgentFacts, Coverage, News},
-    events::{Severity, Transition},
+    events::Transition,
     fleets::{
-        counters::{UnchangedOffers, count},
+        counters::{FleetCounters, UnchangedOffers, count},
         fleet::RevisionReferences,
     },
-    rollout::{affected_agents::AffectedAgent, order::Threshold},
 };
-
-/// How long the agents that a new fleet selects may take to join it.
-const JOIN_PERIOD: Duration = Duration::from_secs(5);
-
-/// Older news means that the replicas or the leader are still busy with the answers to earlier waves. Without load, it
-/// is up to two seconds old.
-const MAX_NEWS_AGE_FOR_WAVE: Duration = Duration::from_secs(3);
 
 /// What the planner needs in addition to the fleet.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +38,14 @@ pub struct RolloutInputs<'a> {
     pub wanted: Option<&'a str>,
     /// The commit that this revision comes from.
     pub commit: Option<&'a str>,
+    /// The complete hash of the current revision with the present values of its Secrets, if a user has asked for it.
+    pub rotated: Option<&'a str>,
+    /// Whether the current revision is known to have the present values of its Secrets.
+    pub has_present_values: bool,
+    /// Why the first step must wait for other fleets, if it must.
+    pub hold: Option<&'a Hold>,
+    /// The number of other fleets in the namespace.
+    pub other_fleets: usize,
     /// All members, ordered by UID.
     pub members: &'a [Arc<AgentFacts>],
     /// The members whose offer differs between the revisions in the status. `None` until both are loaded.
@@ -61,6 +60,46 @@ pub struct RolloutInputs<'a> {
     pub leading_since: Timestamp,
 }
 
+impl<'a> RolloutInputs<'a> {
+    /// Returns the inputs of a fleet whose spec asks for no revision, and whose revisions are not loaded.
+    #[must_use]
+    pub fn new(members: &'a [Arc<AgentFacts>], news: &'a News, leading_since: Timestamp) -> Self {
+        Self {
+            wanted: None,
+            commit: None,
+            rotated: None,
+            has_present_values: false,
+            hold: None,
+            other_fleets: 0,
+            members,
+            affected: None,
+            unchanged: None,
+            news,
+            is_current_lost: false,
+            leading_since,
+        }
+    }
+
+    /// Returns how many members the previous leader has counted that this one has not heard of yet.
+    pub(super) fn missing_members(&self, status: &AgentFleetStatus) -> i64 {
+        if self.news.coverage == Coverage::Complete {
+            return 0;
+        }
+        let counted = status.agents.as_ref().map_or(0, |agents| agents.matched);
+        let known = i64::try_from(self.members.len()).unwrap_or(i64::MAX);
+        (counted - known).max(0)
+    }
+
+    /// Returns whether a replica that this leader has not heard from may hold members that it does not know.
+    pub(super) fn may_miss_members(&self, status: &AgentFleetStatus) -> bool {
+        if self.news.coverage == Coverage::Complete {
+            return false;
+        }
+        let lacks_objects = status.agents.as_ref().is_some_and(|agents| agents.without_object.is_some());
+        lacks_objects || self.missing_members(status) > 0
+    }
+}
+
 /// The next state of a rollout.
 #[derive(Debug)]
 pub struct RolloutPlan {
@@ -70,484 +109,296 @@ pub struct RolloutPlan {
     pub reason: FleetReason,
     /// The events to publish.
     pub events: Vec<Transition>,
-    /// How far the news must reach until the verdict of an agent changes by itself.
+    /// How far the news must reach until the rollout can go on by itself.
     pub deadline: Option<Timestamp>,
 }
 
 /// Plans the next status of a fleet's rollout.
 #[must_use]
 pub fn advance(fleet: &AgentFleet, inputs: RolloutInputs<'_>, now: Timestamp) -> RolloutPlan {
-    let mut status = fleet.status.clone().unwrap_or_default();
-    let rollout = status.rollout.take().unwrap_or_default();
-    let mut planner = RolloutPlanner { fleet, inputs, now, status, rollout, events: Vec::new(), deadline: None };
-    planner.follow_content();
+    let mut planner = Planner { fleet, inputs, now, rollout: Rollout::of(fleet, now), deadline: None };
+    planner.follow_evidence();
+    planner.follow_edit();
+    planner.follow_secrets();
     planner.follow_command();
-    let waiting = if planner.rollout.phase == RolloutPhase::Progressing { planner.run_step() } else { None };
+    let waiting = planner.follow_gate();
     planner.finish(waiting)
 }
 
-/// Returns whether the next plan may take the update away from agents. Such a plan comes before all other work.
-/// `failing` are the members that [fail without a deadline](fails_at_once).
-#[must_use]
-pub fn may_roll_back(fleet: &AgentFleet, failing: &[Arc<AgentFacts>], now: Timestamp) -> bool {
-    if is_aborted(fleet) {
-        return true;
-    }
-    let Some(status) = &fleet.status else { return false };
-    let Some(rollout) = status.rollout.as_ref().filter(|it| it.phase == RolloutPhase::Progressing) else {
-        return false;
-    };
-    let revisions = failing.iter().filter_map(|agent| agent.revision.as_ref());
-    let with_update = revisions.filter(|revision| Some(&*revision.hash) == status.update_revision.as_deref()).count();
-    let RolloutCounts { given, affected, failed, .. } = rollout.agents;
-    // `failed` may include these agents already, or only agents that have missed a deadline.
-    let at_most = failed.saturating_add(i64::try_from(with_update).unwrap_or(i64::MAX));
-    if with_update > 0 && at_most > fleet.spec.rollout.tolerated_failures(given, affected) {
-        return true;
-    }
-    // An agent that is unhealthy, gone or silent fails at its deadline, and none lies before this one.
-    let progress_deadline = duration::parse(&fleet.spec.rollout.progress_deadline).unwrap_or_default();
-    let is_late = rollout.step_started_at.as_ref().is_some_and(|start| after(start.0, progress_deadline) <= now);
-    is_late && rollout.agents.pending > 0
-}
-
-/// Returns whether an agent refuses its revision, or keeps crashing with it.
-#[must_use]
-pub fn fails_at_once(agent: &AgentFacts, now: Timestamp) -> bool {
-    let is_crashing = agent.revision.as_ref().is_some_and(|revision| is_crash_loop(revision, now));
-    agent.refuses() || is_crashing
-}
-
-/// Returns whether a user has aborted the rollout, and it is not rolled back yet.
-#[must_use]
-pub fn is_aborted(fleet: &AgentFleet) -> bool {
-    let Some(rollout) = fleet.status.as_ref().and_then(|status| status.rollout.as_ref()) else { return false };
-    let abort = RolloutCommand { verb: RolloutVerb::Abort, attempt: rollout.attempt };
-    let is_running = matches!(rollout.phase, RolloutPhase::Progressing | RolloutPhase::Halted);
-    is_running && fleet.annotations().get(ROLLOUT_ANNOTATION).is_some_and(|text| text.parse() == Ok(abort))
-}
-
-struct RolloutPlanner<'a> {
+struct Planner<'a> {
     fleet: &'a AgentFleet,
     inputs: RolloutInputs<'a>,
     now: Timestamp,
-    status: AgentFleetStatus,
-    rollout: RolloutStatus,
-    events: Vec<Transition>,
+    rollout: Rollout<'a>,
     deadline: Option<Timestamp>,
 }
 
-impl RolloutPlanner<'_> {
-    /// Starts an attempt if the spec asks for another revision.
-    fn follow_content(&mut self) {
-        if self.inputs.is_current_lost && self.rollout.phase == RolloutPhase::Progressing {
-            self.status.current_revision = None;
+impl Planner<'_> {
+    /// Records what has become known about the current revision.
+    fn follow_evidence(&mut self) {
+        // The update cannot be compared with it, and nothing can return to it.
+        if self.inputs.is_current_lost && self.rollout.state.phase == RolloutPhase::Progressing {
+            self.rollout.give_up_current();
         }
+        if history::is_current_untried(&self.rollout.status)
+            && let Evidence::RunBy(agents) = self.evidence()
+        {
+            self.rollout.confirm_current(agents);
+        }
+    }
+
+    fn evidence(&self) -> Evidence {
+        Evidence::for_revision(self.rollout.status.current_revision.as_deref(), self.inputs.members, self.now)
+    }
+
+    fn follow_edit(&mut self) {
         let Some(wanted) = self.inputs.wanted else { return };
-        if !self.has_new_content() {
-            return;
+        if history::short(wanted) == self.rollout.update() {
+            self.rollout.state.internal.set_aside = None;
         }
-        if self.status.current_revision.as_deref() == Some(short(wanted)) {
-            history::set_update(&mut self.status, wanted, self.inputs.commit, self.now);
-            // Without an attempt, replicas write only the status of the agents that had the update.
-            let started_at = Some(Time(self.now));
-            self.rollout = RolloutStatus { epoch: self.rollout.epoch, started_at, ..RolloutStatus::default() };
-            self.complete();
-        } else if self.may_add_agents() && (!self.is_frozen() || self.is_going_back(wanted)) {
-            let is_undo = history::is_previous(&self.status, wanted);
-            if is_undo || self.is_frozen() {
-                history::supersede_current(&mut self.status);
+        match due_edit(self.fleet, wanted, &self.rollout, self.now) {
+            None => {}
+            Some(Edit::ReturnToCurrent) => self.rollout.return_to_current(wanted),
+            Some(Edit::Forward) => {
+                history::keep_current(&mut self.rollout.status);
+                self.start(wanted, RolloutPace::Stepwise);
             }
-            history::set_update(&mut self.status, wanted, self.inputs.commit, self.now);
-            self.inputs.affected = self.inputs.members.is_empty().then_some(&[]);
-            let revision = self.status.with_commit(self.update());
-            self.report("RevisionCreated", format!("the rollout of revision {revision} has started"));
-            self.start_attempt();
-            if is_undo {
-                self.promote();
+            Some(Edit::Back(pace)) => {
+                history::undo_current(&mut self.rollout.status);
+                self.start(wanted, pace);
             }
         }
     }
 
-    fn has_new_content(&self) -> bool {
-        self.inputs.wanted.is_some_and(|wanted| short(wanted) != self.update() || self.rollout.epoch == 0)
-    }
-
-    fn may_add_agents(&self) -> bool {
-        !self.fleet.spec.rollout.paused && self.inputs.wanted.is_some()
-    }
-
-    fn is_frozen(&self) -> bool {
-        Freeze::of(self.fleet, self.now).is_some()
-    }
-
-    /// Returns whether a user has reverted the last change, or has pinned a revision that has worked before.
-    fn is_going_back(&self, wanted: &str) -> bool {
-        history::is_previous(&self.status, wanted)
-            || self.fleet.spec.revision.is_some() && history::is_completed(&self.status, wanted)
-    }
-
-    fn start_attempt(&mut self) {
-        let (steps, epoch) = (&self.fleet.spec.rollout.steps, self.rollout.epoch.saturating_add(1));
-        self.rollout = RolloutStatus {
-            attempt: epoch,
-            epoch,
-            threshold: Threshold::NONE.to_string(),
-            step: format!("0/{}", steps.len()),
-            selector: steps.first().and_then(|step| step.selector.clone()),
-            started_at: Some(Time(self.now)),
-            step_started_at: Some(Time(self.now)),
-            ..RolloutStatus::default()
-        };
-        self.status.failures.clear();
-        self.set_phase(RolloutPhase::Progressing, RevisionOutcome::Progressing);
-        // There are no agents to choose, so none has to return to the current revision in between.
-        if steps.first().is_some_and(RolloutStep::is_for_all) {
-            self.begin_step(1, Threshold::All);
+    /// Ends a rotation that has failed, once the Secrets have their previous values again.
+    fn follow_secrets(&mut self) {
+        let has_stopped = matches!(self.rollout.state.phase, RolloutPhase::Halted | RolloutPhase::RolledBack);
+        if self.rollout.is_rotation()
+            && has_stopped
+            && self.inputs.has_present_values
+            && let Some(current) = history::current_hash(&self.rollout.status)
+        {
+            self.rollout.return_to_current(&current);
         }
     }
 
-    /// Returns the user's command for this attempt. Except for an abort, it waits while no agent may be added.
-    fn command(&self) -> Option<RolloutVerb> {
-        let RolloutCommand { verb, attempt } = self.fleet.annotations().get(ROLLOUT_ANNOTATION)?.parse().ok()?;
-        let applies = attempt == self.rollout.attempt && self.rollout.phase != RolloutPhase::Completed;
-        (applies && (verb == RolloutVerb::Abort || self.may_add_agents())).then_some(verb)
-    }
-
-    fn is_continued(&self) -> bool {
-        self.command() == Some(RolloutVerb::Continue(self.rollout.step_number()))
+    /// Starts the first attempt for a revision.
+    fn start(&mut self, revision: &str, pace: RolloutPace) {
+        self.rollout.set_update(revision, self.inputs.commit);
+        self.rollout.start_attempt(pace);
+        // The affected agents belong to the previous update. Only a fleet without members knows the new ones already.
+        self.inputs.affected = if self.inputs.members.is_empty() { Some(&[]) } else { None };
+        // Otherwise, the agents that have the previous update would return to the current revision for a second.
+        if self.rollout.state.step == 0 && !self.inputs.members.is_empty() && self.step(&[]).needs_no_choice() {
+            self.rollout.enter_step(1, &[]);
+            self.rollout.begin_wave(Threshold::All, Threshold::All);
+        }
     }
 
     fn follow_command(&mut self) {
-        let is_rolled_back = self.rollout.phase == RolloutPhase::RolledBack;
-        match self.command().filter(|verb| !(self.is_frozen() && verb.starts_attempt(self.rollout.phase))) {
-            Some(RolloutVerb::Abort) if !is_rolled_back => self.roll_back(RevisionOutcome::Aborted),
-            Some(RolloutVerb::Retry) => self.start_attempt(),
-            Some(RolloutVerb::Promote) if is_rolled_back => {
-                self.start_attempt();
-                self.promote();
-            }
-            Some(RolloutVerb::Promote) if !self.rollout.at_once => self.promote(),
-            Some(RolloutVerb::Continue(_)) if !is_rolled_back && self.is_continued() => {
-                self.set_phase(RolloutPhase::Progressing, RevisionOutcome::Progressing);
-            }
-            Some(RolloutVerb::Abort | RolloutVerb::Promote | RolloutVerb::Continue(_)) | None => {}
+        match self.command() {
+            None => {}
+            Some(RolloutVerb::Abort) => self.rollout.roll_back(RevisionOutcome::Aborted),
+            Some(RolloutVerb::Promote) => self.rollout.promote(),
+            Some(RolloutVerb::Retry) => self.retry(),
+            Some(RolloutVerb::Rotate) => self.rotate(),
+            Some(RolloutVerb::Continue(_)) => self.resume(),
         }
     }
 
-    fn promote(&mut self) {
-        self.rollout.at_once = true;
-        self.rollout.accepted_failures = self.rollout.agents.failed;
-        self.set_phase(RolloutPhase::Progressing, RevisionOutcome::Progressing);
-        if Threshold::of(&self.rollout) != Threshold::All {
-            self.begin_step(self.fleet.spec.rollout.steps.len(), Threshold::All);
+    /// Lets a halted rollout reach the gate, if that can pass the step. Otherwise it would only halt again.
+    fn resume(&mut self) {
+        let Some(affected) = self.inputs.affected else { return };
+        if self.step(affected).next_step_by_command().is_some() {
+            self.rollout.resume();
         }
+    }
+
+    fn command(&self) -> Option<RolloutVerb> {
+        let verb = due_command(self.fleet, &self.rollout.state, self.now)?;
+        // While the inputs are invalid, the update may be what the user is about to replace.
+        let needs_inputs = !matches!(verb, RolloutVerb::Abort | RolloutVerb::Rotate);
+        if needs_inputs && self.inputs.wanted.is_none() && !self.rollout.is_rotation() {
+            return None;
+        }
+        Some(verb)
+    }
+
+    fn retry(&mut self) {
+        if self.rollout.state.phase != RolloutPhase::Completed {
+            self.rollout.retry();
+            return;
+        }
+        // Rotated Secrets have been rolled out in between, so the failed revision is no longer the update.
+        let Some(wanted) = self.inputs.wanted else { return };
+        self.start(wanted, RolloutPace::Stepwise);
+        self.rollout.mark_retry();
+    }
+
+    fn rotate(&mut self) {
+        let Some(rotated) = self.inputs.rotated else { return };
+        let set_aside = match self.inputs.wanted {
+            Some(wanted) if !has_new_content(wanted, &self.rollout) => Some(history::short(wanted).into()),
+            Some(_) | None => self.rollout.state.internal.set_aside.clone(),
+        };
+        // The commit in the inputs is that of the edit that waits.
+        self.inputs.commit = None;
+        self.start(rotated, RolloutPace::Stepwise);
+        self.rollout.mark_rotation(set_aside);
     }
 
     /// Stops or passes the step. Returns what the rollout waits for, or `None` if it has ended.
-    fn run_step(&mut self) -> Option<FleetReason> {
+    fn follow_gate(&mut self) -> Option<FleetReason> {
+        if self.rollout.state.phase != RolloutPhase::Progressing {
+            return None;
+        }
         let Some(affected) = self.inputs.affected else { return Some(FleetReason::Progressing) };
-        let unknown = self.evaluate(affected) + self.missing_members();
-        let RolloutCounts { given, succeeded, pending, failed, affected: total, .. } = self.rollout.agents;
-        let has_begun = self.rollout.step_number() > 0;
-        if self.is_continued() && !matches!(self.next_step(affected), NextStep::Wait) {
-            // Failed templates of the whole fleet must not hide the failures of the first step.
-            self.rollout.accepted_failures = if has_begun { failed } else { 0 };
-            return self.pass_step(affected);
-        }
-
-        let connected = affected.iter().map(|member| i64::from(member.agent.is_connected())).sum();
-        let tolerated = self.fleet.spec.rollout.tolerated_failures(if has_begun { given } else { connected }, total);
-        let tolerated = tolerated.max(self.rollout.accepted_failures);
-        if failed > tolerated {
-            self.stop();
-            return None;
-        }
-        // Missing news neither passes a step nor fails it.
-        if unknown > 0 || self.may_miss_members() {
-            return Some(FleetReason::AgentsUnknown);
-        }
-
-        if let Some(target) = Threshold::target_of(&self.rollout) {
-            return Some(self.continue_waves(target, tolerated, affected));
-        }
-
-        let is_for_all = Threshold::of(&self.rollout) == Threshold::All;
-        let is_proven = succeeded > 0 || self.rollout.at_once || is_for_all && total == 0;
-        let is_passed = !has_begun || is_proven && failed + pending <= tolerated;
-        if !is_passed && self.timeout(affected) <= self.inputs.news.until {
-            self.stop();
-            return None;
-        }
-        if let Some(end) = self.end_of_join_period() {
-            self.deadline = self.deadline.into_iter().chain([end]).min();
-            return Some(FleetReason::Progressing);
-        }
-        if self.may_add_agents()
-            && let Some(threshold) = substitute(&self.rollout, affected, self.now)
-        {
-            self.begin_step(1, threshold);
-            self.evaluate(affected);
-            return Some(FleetReason::RollingOut);
-        }
-        if !is_passed {
-            return Some(if connected == 0 { FleetReason::WaitingForAgents } else { FleetReason::RollingOut });
-        }
-        if self.is_manual() && !self.is_continued() {
-            return Some(FleetReason::AwaitingContinue);
-        }
-        if is_for_all || self.may_add_agents() { self.pass_step(affected) } else { Some(FleetReason::RollingOut) }
-    }
-
-    /// Returns how many members the previous leader has counted that this one has not heard of yet.
-    fn missing_members(&self) -> i64 {
-        if self.inputs.news.coverage == Coverage::Complete {
-            return 0;
-        }
-        let counted = self.status.agents.as_ref().map_or(0, |agents| agents.matched);
-        let known = i64::try_from(self.inputs.members.len()).unwrap_or(i64::MAX);
-        (counted - known).max(0)
-    }
-
-    /// Returns whether a replica that this leader has not heard from may hold members that no object shows.
-    fn may_miss_members(&self) -> bool {
-        let lacks_objects = self.status.agents.as_ref().is_some_and(|agents| agents.without_object.is_some());
-        lacks_objects && self.inputs.news.coverage == Coverage::Partial
-    }
-
-    fn end_of_join_period(&self) -> Option<Timestamp> {
-        let start = self.rollout.started_at.as_ref().filter(|_| self.rollout.attempt == 1);
-        start.map(|start| after(start.0, JOIN_PERIOD)).filter(|end| self.inputs.news.until < *end)
-    }
-
-    fn next_step(&self, affected: &[AffectedAgent]) -> NextStep {
-        next_step(&self.fleet.spec.rollout.steps, &self.rollout, affected, self.now)
-    }
-
-    fn pass_step(&mut self, affected: &[AffectedAgent]) -> Option<FleetReason> {
-        match self.next_step(affected) {
-            NextStep::Begin(number, target) => {
-                self.enter_step(number);
-                self.begin_wave(target, affected);
-                Some(FleetReason::RollingOut)
-            }
-            NextStep::Wait if !affected.is_empty() => Some(FleetReason::WaitingForAgents),
-            NextStep::Wait | NextStep::Complete => {
-                self.rollout.step = format!("{0}/{0}", self.fleet.spec.rollout.steps.len());
-                self.complete();
+        let results = self.record_results(affected);
+        match self.step(affected).gate(&results) {
+            Gate::Stop => {
+                self.rollout.stop();
                 None
             }
+            Gate::Wait(reason) => Some(reason),
+            Gate::Hold(hold) => {
+                if !hold.failed_in.is_empty() {
+                    self.rollout.state.internal.failed_elsewhere = Some(hold.object.clone());
+                }
+                Some(hold.reason())
+            }
+            Gate::WaitUntil(reason, time) => {
+                self.deadline = Some(self.deadline.map_or(time, |earlier| earlier.min(time)));
+                Some(reason)
+            }
+            Gate::AddCanary(agent) => {
+                self.rollout.add_canary(agent, affected);
+                self.record_results(affected);
+                Some(FleetReason::RollingOut)
+            }
+            Gate::AddWave(target) => {
+                self.rollout.begin_wave(next_wave(target, &self.rollout.state, affected), target);
+                self.record_results(affected);
+                Some(FleetReason::RollingOut)
+            }
+            Gate::Pass(next) => self.pass(next, affected),
+            Gate::PassByCommand(next) => {
+                self.rollout.accept_failures();
+                self.pass(next, affected)
+            }
         }
     }
 
-    /// Begins the next wave of a large step, if it is due. Returns what the rollout waits for.
-    fn continue_waves(&mut self, target: Threshold, tolerated: i64, affected: &[AffectedAgent]) -> FleetReason {
-        if !self.may_add_agents() {
-            return FleetReason::RollingOut;
-        }
-        // Lost agents are only a number, so the agents of the wave would take their places.
-        if self.rollout.agents.lost > tolerated {
-            return FleetReason::RollingOut;
-        }
-        if are_most_reconnecting(affected, self.now) {
-            return FleetReason::WaitingForAgents;
-        }
-        let is_news_late = after(self.inputs.news.until, MAX_NEWS_AGE_FOR_WAVE) < self.now;
-        // An operator whose news is always late must still complete the step.
-        let has_news_of_last_wave = self.step_started_at() <= self.inputs.news.until;
-        if is_news_late && !has_news_of_last_wave {
-            self.deadline = Some(self.step_started_at());
-            return FleetReason::RollingOut;
-        }
-        self.begin_wave(target, affected);
-        FleetReason::RollingOut
-    }
-
-    fn begin_wave(&mut self, target: Threshold, affected: &[AffectedAgent]) {
-        let threshold = next_wave(target, &self.rollout, affected);
-        self.set_threshold(threshold);
-        if threshold < target {
-            self.rollout.target_threshold = Some(target.to_string());
-        }
-        self.rollout.step_started_at = Some(Time(self.now));
-        self.evaluate(affected);
-    }
-
-    /// Records the verdicts of the agents in the step. Returns how many of them are unknown.
-    fn evaluate(&mut self, affected: &[AffectedAgent]) -> i64 {
-        let (soak, progress_deadline) = self.periods();
-        let reached = self.fleet.spec.rollout.steps.iter().take(self.rollout.step_number());
-        let criteria = StepCriteria {
-            fleet_uid: self.fleet.metadata.uid.as_deref().unwrap_or_default(),
-            update: self.update(),
-            rollout: &self.rollout,
-            soak,
-            shortest_soak: reached.map(RolloutStep::soak_time).min().unwrap_or_default(),
-            progress_deadline,
-            step_started_at: self.step_started_at(),
-            observed_since: self.observed_since(),
-            timeout: self.timeout(affected),
-            now: self.inputs.news.until,
-            coverage: self.inputs.news.coverage,
-            is_counted_by_this_leader: self.is_counted_by_this_leader(),
+    fn pass(&mut self, next: NextStep, affected: &[AffectedAgent]) -> Option<FleetReason> {
+        let NextStep::Begin { number, threshold, canaries } = next else {
+            self.complete();
+            return None;
         };
-        let StepEvaluation { counts, unknown, failures, deadline } = criteria.evaluate(affected);
-        self.rollout.agents = counts;
-        self.status.failures = failures;
-        self.deadline = deadline;
-        if unknown == 0 && self.inputs.news.coverage == Coverage::Complete && !self.is_counted_by_this_leader() {
-            self.rollout.leader_since = Some(Time(self.inputs.leading_since));
-        }
-        unknown
-    }
-
-    fn is_counted_by_this_leader(&self) -> bool {
-        // The API server stores whole seconds.
-        let recorded = self.rollout.leader_since.as_ref().map(|time| time.0.as_second());
-        recorded == Some(self.inputs.leading_since.as_second())
-    }
-
-    /// Returns the soak and the progress deadline.
-    fn periods(&self) -> (Duration, Duration) {
-        let strategy = &self.fleet.spec.rollout;
-        let soak = strategy.step(self.rollout.step_number()).map(RolloutStep::soak_time);
-        (soak.unwrap_or_default(), duration::parse(&strategy.progress_deadline).unwrap_or_default())
-    }
-
-    fn is_manual(&self) -> bool {
-        let step = self.fleet.spec.rollout.step(self.rollout.step_number());
-        !self.rollout.at_once && step.is_some_and(RolloutStep::is_manual)
-    }
-
-    fn step_started_at(&self) -> Timestamp {
-        self.rollout.step_started_at.as_ref().map_or(self.now, |start| start.0)
-    }
-
-    fn observed_since(&self) -> Timestamp {
-        self.step_started_at().max(self.inputs.leading_since)
-    }
-
-    /// Returns when the step has taken too long. The timer runs while an agent is connected and the fleet is
-    /// `Reconciling`. That condition is absent while the rollout waits for a user, or for news.
-    fn timeout(&self, affected: &[AffectedAgent]) -> Timestamp {
-        let threshold = Threshold::of(&self.rollout);
-        let are_all_admitted = affected.iter().all(|member| threshold.includes(member.position(&self.rollout)));
-        let since = |agent: &AgentFacts| {
-            // If all agents have the update, their reconnects must not restart the timer: it may be a crash loop.
-            let offered =
-                agent.revision.as_ref().filter(|it| are_all_admitted && it.rollout_epoch >= self.rollout.attempt);
-            let connected = agent.connected.as_ref()?.since;
-            Some(offered.map_or(connected, |offered| connected.min(offered.undisturbed_since)))
-        };
-        let connected = affected.iter().map(|member| &*member.agent).filter(|agent| agent.is_connected());
-        let silence =
-            connected.clone().filter_map(|agent| poll_deadline(agent, &self.rollout)).max().unwrap_or_default();
-        let connected_since = connected.filter_map(since).min();
-        let reconciling = find(&self.status.conditions, ConditionType::Reconciling).filter(|_| self.may_add_agents());
-        let Some((connected_since, reconciling)) = connected_since.zip(reconciling) else { return Timestamp::MAX };
-        let (soak, progress_deadline) = self.periods();
-        let start = self.observed_since().max(connected_since).max(reconciling.last_transition_time.0);
-        after(start, (soak + silence + progress_deadline) * 2)
-    }
-
-    /// Begins a step without waves.
-    fn begin_step(&mut self, number: usize, threshold: Threshold) {
-        self.enter_step(number);
-        self.set_threshold(threshold);
-        self.rollout.step_started_at = Some(Time(self.now));
-    }
-
-    fn enter_step(&mut self, number: usize) {
-        let steps = self.fleet.spec.rollout.steps.len();
-        self.rollout.step = format!("{number}/{steps}");
-        let revision = self.status.with_commit(self.update());
-        self.report("StepReached", format!("revision {revision} has reached step {number} of {steps}"));
-    }
-
-    fn stop(&mut self) {
-        let can_roll_back = self.status.current_revision.is_some() && !self.rollout.at_once;
-        if can_roll_back && self.fleet.spec.rollout.failure_policy == FailurePolicy::Rollback {
-            self.roll_back(RevisionOutcome::Failed);
-        } else {
-            self.set_phase(RolloutPhase::Halted, RevisionOutcome::Failed);
-        }
-    }
-
-    fn roll_back(&mut self, outcome: RevisionOutcome) {
-        self.set_threshold(Threshold::NONE);
-        self.set_phase(RolloutPhase::RolledBack, outcome);
+        self.rollout.enter_step(number, &canaries);
+        // No earlier leader has counted agents in this step, so none of them can be lost with it.
+        self.rollout.record_leader(self.inputs.leading_since);
+        // Agents that a user wants to update all at once get no waves.
+        let is_all_at_once = number == 1 && self.rollout.steps()[0].is_for_all();
+        let wave = if is_all_at_once { threshold } else { next_wave(threshold, &self.rollout.state, affected) };
+        self.rollout.begin_wave(wave, threshold);
+        self.record_results(affected);
+        Some(FleetReason::RollingOut)
     }
 
     fn complete(&mut self) {
-        self.status.current_revision.clone_from(&self.status.update_revision);
-        self.set_threshold(Threshold::All);
-        self.set_phase(RolloutPhase::Completed, RevisionOutcome::Completed);
+        let results = self.rollout.state.agents;
+        let status = &self.rollout.status;
+        let is_run = |revision: &Option<String>| {
+            matches!(Evidence::for_revision(revision.as_deref(), self.inputs.members, self.now), Evidence::RunBy(_))
+        };
+        // Its members run the same offers already.
+        let changes_nothing =
+            results.affected == 0 && (is_run(&status.current_revision) || is_run(&status.update_revision));
+        let has_run = results.succeeded > 0 || changes_nothing;
+        self.rollout.complete(if has_run { RevisionOutcome::Completed } else { RevisionOutcome::Untried });
     }
 
-    fn set_phase(&mut self, phase: RolloutPhase, outcome: RevisionOutcome) {
-        (self.rollout.phase, self.deadline) = (phase, None);
-        history::set_outcome(&mut self.status, outcome);
+    fn step<'s>(&'s self, affected: &'s [AffectedAgent]) -> Step<'s> {
+        Step {
+            fleet: self.fleet,
+            rollout: &self.rollout,
+            inputs: &self.inputs,
+            affected,
+            is_continued: matches!(self.command(), Some(RolloutVerb::Continue(_))),
+            now: self.now,
+        }
     }
 
-    /// Sets the threshold, and cancels the waves that are left.
-    fn set_threshold(&mut self, threshold: Threshold) {
-        self.rollout.threshold = threshold.to_string();
-        self.rollout.target_threshold = None;
-        self.rollout.epoch = self.rollout.epoch.saturating_add(1);
-    }
-
-    fn update(&self) -> &str {
-        self.status.update_revision.as_deref().unwrap_or_default()
-    }
-
-    fn report(&mut self, reason: &'static str, note: String) {
-        self.events.push(Transition { severity: Severity::Normal, reason, note });
+    /// Writes the results of the agents in the step into the status, and returns them.
+    fn record_results(&mut self, affected: &[AffectedAgent]) -> StepResults {
+        let results = StepResults::of(&self.step(affected));
+        self.rollout.state.agents = results.counts;
+        self.rollout.status.failures.clone_from(&results.failures);
+        self.deadline = results.deadline;
+        if results.unknown == 0 && self.inputs.news.coverage == Coverage::Complete {
+            self.rollout.record_leader(self.inputs.leading_since);
+        }
+        results
     }
 
     /// Counts the members against the planned status, and chooses the reason of `Ready`.
     fn finish(self, waiting: Option<FleetReason>) -> RolloutPlan {
-        let is_paused = self.fleet.spec.rollout.paused && (waiting.is_some() || self.has_new_content());
-        let is_frozen = self.is_frozen() && self.has_new_content();
-        let missing = self.missing_members();
-        let may_miss_members = self.may_miss_members();
-        let Self { fleet, inputs, now, mut status, rollout, events, deadline } = self;
-        let (phase, failed) = (rollout.phase, rollout.agents.failed);
-        status.rollout = (rollout.epoch > 0).then_some(rollout);
+        let is_edit_waiting = self.inputs.wanted.is_some_and(|wanted| has_new_content(wanted, &self.rollout));
+        let failures_of_untried = self.failures_of_untried();
+        let Self { fleet, inputs, now, rollout, deadline } = self;
+        let (mut status, events) = rollout.finish();
         history::truncate(&mut status, &fleet.spec);
-        let uid = fleet.metadata.uid.as_deref().unwrap_or_default();
-        let mut counters = count(inputs.members, uid, &RevisionReferences::of(Some(&status)), inputs.unchanged, now);
-        counters.add_unknown(missing);
-        let tolerated = fleet.spec.rollout.tolerated_failures(counters.present, counters.present);
-        let reason = match phase {
-            _ if is_paused => FleetReason::Paused,
-            RolloutPhase::Progressing => waiting.unwrap_or(FleetReason::RollingOut),
-            RolloutPhase::Halted => FleetReason::RolloutHalted,
-            RolloutPhase::RolledBack if history::outcome(&status) == Some(RevisionOutcome::Aborted) => {
-                FleetReason::RolloutAborted
-            }
-            RolloutPhase::RolledBack => FleetReason::RolledBack,
-            RolloutPhase::Completed if counters.counts.failed > tolerated => FleetReason::AgentsFailed,
-            RolloutPhase::Completed if counters.counts.unknown.is_some() || may_miss_members => {
-                FleetReason::AgentsUnknown
-            }
-            // A freeze can last for weeks, so it must not hide a failure.
-            RolloutPhase::Completed if is_frozen => FleetReason::Frozen,
-            RolloutPhase::Completed => FleetReason::Completed,
+
+        let fleet_uid = fleet.metadata.uid.as_deref().unwrap_or_default();
+        let offered = RevisionReferences::new(&fleet.spec, Some(&status));
+        let mut counters = count(inputs.members, fleet_uid, &offered, inputs.unchanged, now);
+        counters.add_unknown(inputs.missing_members(&status));
+        let standing = Standing {
+            fleet,
+            status: &status,
+            counters: &counters,
+            waiting,
+            is_edit_waiting,
+            is_untried_failing: !failures_of_untried.is_empty(),
+            may_miss_members: inputs.may_miss_members(&status),
+            now,
         };
-        if phase == RolloutPhase::Completed {
-            status.failures = counters.failures;
-        } else {
-            counters.counts.failed = counters.counts.failed.max(failed);
+        let reason = ready_reason(&standing);
+
+        if counters.failures.is_empty() {
+            counters.failures = failures_of_untried;
         }
         // It is not known yet whose offer changes, so it is too early to say that a member is out of date.
-        if reason == FleetReason::Progressing
-            && inputs.affected.is_none()
-            && let Some(previous) = &status.agents
-        {
-            let counts = &mut counters.counts;
-            counts.up_to_date = counts.up_to_date.max(previous.up_to_date.min(counts.connected));
+        if waiting == Some(FleetReason::Progressing) && inputs.affected.is_none() {
+            keep_up_to_date(&mut counters, &status);
         }
-        status.agents = Some(counters.counts);
-        RolloutPlan { status, reason, events, deadline }
+        record_counters(&mut status, counters);
+        RolloutPlan { status, reason, events, deadline: waiting.and(deadline) }
     }
+
+    fn failures_of_untried(&self) -> Vec<AgentFailure> {
+        if !history::is_current_untried(&self.rollout.status) {
+            return Vec::new();
+        }
+        match self.evidence() {
+            Evidence::FailsOn(failures) => failures,
+            Evidence::RunBy(_) | Evidence::Missing => Vec::new(),
+        }
+    }
+}
+
+fn keep_up_to_date(counters: &mut FleetCounters, status: &AgentFleetStatus) {
+    let Some(previous) = &status.agents else { return };
+    let counts = &mut counters.counts;
+    counts.up_to_date = counts.up_to_date.max(previous.up_to_date.min(counts.connected));
+}
+
+fn record_counters(status: &mut AgentFleetStatus, mut counters: FleetCounters) {
+    match &status.rollout {
+        // The agents that have stopped a rollout stay in the status, even after they have recovered.
+        Some(rollout) if rollout.phase != RolloutPhase::Completed && rollout.agents.affected > 0 => {
+            counters.counts.failed = counters.counts.failed.max(rollout.agents.failed);
+        }
+        Some(_) | None => status.failures = counters.failures,
+    }
+    status.agents = Some(counters.counts);
 }

@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use opamp::InstanceUid;
-use opamp_operator_api::rollout::{RolloutStatus, RolloutStrategy};
+use opamp_operator_api::rollout::{RolloutPace, RolloutStatus, RolloutStrategy};
 
 use super::steps::{NextStep, next_step};
-use crate::rollout::{affected_agents::AffectedAgent, order::Threshold};
+use crate::rollout::{
+    affected_agents::AffectedAgent,
+    order::{AgentOrder, Threshold},
+};
 
 /// A future step.
 #[derive(Debug)]
@@ -26,22 +29,27 @@ pub fn preview(
     affected: &[AffectedAgent],
     now: Timestamp,
 ) -> Vec<StepPreview> {
+    let strategy = strategy.steps_at(rollout.pace);
     let mut steps = Vec::new();
     let connected = affected.iter().filter(|member| member.agent.is_connected());
     while connected.clone().next().is_some() {
-        if let Some(step) = strategy.step(rollout.step_number()) {
-            let given = connected.clone().filter(|member| Threshold::of(&rollout).includes(member.position(&rollout)));
-
-            let duration = (rollout.at_once || !step.is_manual()).then(|| step.soak_time());
+        if let Some(step) = strategy.iter().take(rollout.step).next_back() {
+            let order = AgentOrder::of(&rollout);
+            let given = connected.clone().filter(|member| Threshold::of(&rollout).includes(member.position(&order)));
+            let waits_for_user = step.is_manual() && rollout.pace != RolloutPace::AtOnce;
+            let duration = if waits_for_user { None } else { Some(step.soak_time()) };
             steps.push(StepPreview { agents: given.map(|member| member.agent.uid).collect(), duration });
         }
-        match next_step(&strategy.steps, &rollout, affected, now) {
-            NextStep::Begin(number, threshold) if number > rollout.step_number() => {
-                (rollout.step, rollout.threshold) =
-                    (format!("{number}/{}", strategy.steps.len()), threshold.to_string());
-            }
-            NextStep::Begin(..) | NextStep::Wait | NextStep::Complete => break,
+        let Some(NextStep::Begin { number, threshold, canaries }) = next_step(&strategy, &rollout, affected, now)
+        else {
+            break;
+        };
+        if number <= rollout.step {
+            break;
         }
+        rollout.step = number;
+        rollout.internal.threshold = threshold.to_string();
+        rollout.canaries.extend(canaries.iter().map(ToString::to_string));
     }
     steps
 }

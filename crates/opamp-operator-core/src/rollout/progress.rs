@@ -6,7 +6,6 @@ use opamp::{
     capabilities::CapabilitySet,
     messages::AgentCapabilities as Capability,
     offers::{OfferKind, OfferState},
-    text::shorten,
 };
 use opamp_operator_api::{
     agent::{AgentConnectionSettings, AgentStatus},
@@ -14,7 +13,7 @@ use opamp_operator_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{agent_summary::offer_state::parse_state, rollout::offer_kinds::result_rules};
+use crate::{agent_facts::gist::gist, agent_summary::offer_state::parse_state, rollout::offer_kinds::result_rules};
 
 /// The maximum length in bytes of a stored error message. It is enough for the samples in a fleet's status, of which
 /// there are at most twenty.
@@ -131,7 +130,7 @@ impl OfferProgress {
     }
 
     fn refused(reason: &str, message: &str, at: Option<Timestamp>) -> Self {
-        let message = shorten(message, FAILURE_LIMIT).into();
+        let message = gist(message, FAILURE_LIMIT).into();
         Self::Refused(Box::new(RefusedOffer { reason: reason.into(), message, at }))
     }
 }

@@ -1,91 +1,83 @@
-//! Explains the state of a rollout to users, and to the RemoteConfigs of the fleet.
+//! Chooses the reason of a fleet's condition `Ready`, and tells the RemoteConfigs of the fleet how their files fare.
 
-use kube_core::ResourceExt as _;
+use jiff::Timestamp;
 use opamp_operator_api::{
-    agent_fleet::{AgentFailure, AgentFleet, AgentFleetStatus},
+    agent_fleet::{AgentFleet, AgentFleetStatus, RevisionOutcome},
     condition::{ConditionType, find},
-    freeze::FREEZE_ANNOTATION,
-    reasons::{FleetReason, ReadinessReason as _},
-    rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutCounts, RolloutPhase, RolloutStatus, RolloutVerb},
+    freeze::Freeze,
+    reasons::FleetReason,
+    rollout::RolloutPhase,
 };
 
-use super::verdict::LOST_MESSAGE;
-use crate::revisions::compile::CompilationResult;
+use super::history;
+use crate::{fleets::counters::FleetCounters, revisions::compile::CompilationResult};
 
-/// Returns the message for the reason that the planner has chosen.
-#[must_use]
-pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatus) -> String {
-    let (rollout, update) = (status.rollout.clone().unwrap_or_default(), status.update_revision.as_deref());
-    let revision = format!("revision {}", status.with_commit(update.unwrap_or_default()));
-    let run = |verb| {
-        let (command, namespace) = (RolloutCommand { verb, attempt: rollout.attempt }, fleet.namespace());
-        let (namespace, name) = (namespace.unwrap_or_default(), fleet.name_any());
-        format!("kubectl -n {namespace} annotate fleet {name} --overwrite {ROLLOUT_ANNOTATION}={command}")
-    };
-    let RolloutCounts { affected, given, succeeded, pending, failed, .. } = rollout.agents;
-    let counts =
-        format!("{given} of {affected} agents have it, {succeeded} succeeded, {pending} pending, {failed} failed");
-    let progress = format!("{revision}, step {}: {counts}", rollout.step.replace('/', " of "));
-    match (rollout.phase, reason) {
-        (_, FleetReason::Paused) => "a change is waiting; to roll it out, set spec.rollout.paused to false".into(),
-        (_, FleetReason::Frozen) => {
-            format!("a change is waiting; to roll it out now, remove annotation {FREEZE_ANNOTATION}")
+/// The state of a fleet after a plan.
+pub(super) struct Standing<'a> {
+    pub fleet: &'a AgentFleet,
+    pub status: &'a AgentFleetStatus,
+    pub counters: &'a FleetCounters,
+    /// What the running rollout waits for.
+    pub waiting: Option<FleetReason>,
+    /// Whether the spec asks for a revision whose rollout has not started.
+    pub is_edit_waiting: bool,
+    /// Whether the current revision has never worked, and fails on a member.
+    pub is_untried_failing: bool,
+    pub may_miss_members: bool,
+    pub now: Timestamp,
+}
+
+/// Returns the reason of `Ready`, if the inputs of the fleet are valid. The first rule that applies decides.
+pub(super) fn ready_reason(standing: &Standing<'_>) -> FleetReason {
+    let Standing { fleet, status, waiting, is_edit_waiting, .. } = *standing;
+    if fleet.spec.rollout.paused && (waiting.is_some() || is_edit_waiting) {
+        return FleetReason::Paused;
+    }
+    match status.rollout.as_ref().map(|rollout| rollout.phase).unwrap_or_default() {
+        RolloutPhase::Progressing if waiting == Some(FleetReason::Untried) => without_steps(standing),
+        RolloutPhase::Progressing => waiting.unwrap_or(FleetReason::RollingOut),
+        RolloutPhase::Halted => FleetReason::RolloutHalted,
+        RolloutPhase::RolledBack if history::outcome(status) == Some(RevisionOutcome::Aborted) => {
+            FleetReason::RolloutAborted
         }
-        (_, FleetReason::Progressing) => format!("{revision}: finding the agents whose offer changes"),
-        (_, FleetReason::WaitingForAgents) => {
-            let promote = run(RolloutVerb::Promote);
-            format!("{progress}; waiting for agents to connect. If they will not, promote the revision: {promote}")
-        }
-        (phase, FleetReason::AgentsUnknown) => {
-            let agents = status.agents.clone().unwrap_or_default();
-            let unknown = match agents.unknown {
-                Some(unknown) => format!("the state of {unknown} of {} agents is unknown", agents.matched),
-                None if rollout.agents.lost > 0 => {
-                    format!("{} agents of the step have not returned since the leader changed", rollout.agents.lost)
-                }
-                None => "the fleet may have agents whose state is unknown".into(),
-            };
-            if phase == RolloutPhase::Completed {
-                unknown
-            } else {
-                format!("{unknown}, so the rollout waits; {progress}")
-            }
-        }
-        (_, FleetReason::AwaitingContinue) => {
-            format!("{progress}. To continue: {}", run(RolloutVerb::Continue(rollout.step_number())))
-        }
-        // Without a count, the text stays the same while more agents fail.
-        (_, FleetReason::AgentsFailed) => format!("{revision} failed on agent {}", first_failure(status)),
-        (RolloutPhase::Progressing, _) => progress,
-        (RolloutPhase::Completed, _) => format!("{revision} is offered to all members"),
-        (RolloutPhase::Halted | RolloutPhase::RolledBack, _) => {
-            let (why, retry) = (stop_message(reason, status, &rollout), run(RolloutVerb::Retry));
-            format!("{revision} {why}. Fix the configuration, or retry: {retry}")
-        }
+        RolloutPhase::RolledBack => FleetReason::RolledBack,
+        RolloutPhase::Completed => without_steps(standing),
     }
 }
 
-fn stop_message(reason: FleetReason, status: &AgentFleetStatus, rollout: &RolloutStatus) -> String {
-    let RolloutCounts { affected, given, failed, lost, .. } = rollout.agents;
-    let cause = match rollout.step_number() {
-        _ if reason == FleetReason::RolloutAborted => "was aborted".into(),
-        step if failed == 0 => format!("reached no connected agent in step {step}"),
-        0 => format!("cannot be offered to {failed} of {affected} agents ({})", first_failure(status)),
-        _ if lost > 0 && status.failures.is_empty() => format!("failed on {failed} of {given} agents ({LOST_MESSAGE})"),
-        _ => format!("failed on {failed} of {given} agents ({})", first_failure(status)),
-    };
-    match status.current_revision.as_ref().filter(|_| rollout.phase == RolloutPhase::RolledBack) {
-        Some(current) => format!("{cause}; all agents return to {current}"),
-        None => format!("{cause}; all agents keep what they have"),
+/// Returns the reason while no step runs, and none has failed.
+fn without_steps(standing: &Standing<'_>) -> FleetReason {
+    let Standing { fleet, status, counters, .. } = *standing;
+    let tolerated = |members| fleet.spec.rollout.tolerated_failures(members, members);
+    if counters.counts.failed > tolerated(counters.present) || standing.is_untried_failing {
+        return FleetReason::AgentsFailed;
+    }
+    if counters.without_files > tolerated(counters.counts.connected) {
+        return FleetReason::ConfigUnsupported;
+    }
+    if counters.counts.unknown.is_some() || standing.may_miss_members {
+        return FleetReason::AgentsUnknown;
+    }
+    // A freeze can last for weeks, so it must not hide a failure.
+    if standing.is_edit_waiting && Freeze::of(fleet, standing.now).is_some() {
+        return FleetReason::Frozen;
+    }
+    if failed_revision_aside(fleet, status).is_some() {
+        return FleetReason::RolledBack;
+    }
+    if history::outcome(status) == Some(RevisionOutcome::Completed) {
+        FleetReason::Completed
+    } else {
+        FleetReason::Untried
     }
 }
 
-fn first_failure(status: &AgentFleetStatus) -> String {
-    match status.failures.first() {
-        Some(AgentFailure { agent, host: Some(host), message, .. }) => format!("{host} ({agent}): {message}"),
-        Some(AgentFailure { agent, host: None, message, .. }) => format!("{agent}: {message}"),
-        None => String::new(),
+/// Returns the revision that the spec asks for, if it has failed, and rotated Secrets were rolled out afterwards.
+pub(super) fn failed_revision_aside<'a>(fleet: &AgentFleet, status: &'a AgentFleetStatus) -> Option<&'a str> {
+    if fleet.spec.revision.is_some() {
+        return None;
     }
+    status.rollout.as_ref()?.internal.set_aside.as_deref()
 }
 
 /// How the members of a fleet respond to its current inputs.
@@ -105,33 +97,50 @@ pub enum RolloutVerdict {
 impl RolloutVerdict {
     /// Reads the response from the fleet's status, which must already reflect `revision`.
     #[must_use]
-    pub fn of(fleet: &AgentFleet, revision: &CompilationResult) -> Self {
-        use FleetReason::{AgentsFailed, RolledBack, RolloutAborted, RolloutHalted};
-        let Some(status) = fleet.status.as_ref().filter(|_| fleet.metadata.deletion_timestamp.is_none()) else {
+    pub fn of(fleet: &AgentFleet, revision: &CompilationResult, now: Timestamp) -> Self {
+        const REJECTIONS: &[FleetReason] = &[
+            FleetReason::AgentsFailed,
+            FleetReason::RolledBack,
+            FleetReason::RolloutAborted,
+            FleetReason::RolloutHalted,
+        ];
+        if fleet.metadata.deletion_timestamp.is_some() {
             return Self::Accepted;
-        };
-        let hash = match revision {
-            Ok(compiled) => Some(compiled.revision.hash().short()),
-            Err(faults) => {
-                return Self::Pending(faults.first().map(|(_, message)| message.clone()).unwrap_or_default());
-            }
-        };
-        if hash != status.update_revision {
-            return match find(&status.conditions, ConditionType::Ready) {
-                Some(ready) if ready.reason == FleetReason::Frozen.declaration().name => {
-                    Self::Frozen(ready.message.clone())
-                }
-                Some(_) | None => {
-                    Self::Pending("a freeze, spec.rollout.paused or spec.revision prevents the rollout".into())
-                }
-            };
         }
-        let stalled = find(&status.conditions, ConditionType::Stalled).map(|condition| &*condition.reason);
-        let mut rejections = [AgentsFailed, RolledBack, RolloutAborted, RolloutHalted].into_iter();
-        match rejections.find(|reason| Some(reason.declaration().name) == stalled) {
-            Some(reason) => Self::Rejected(message(reason, fleet, status)),
-            None if hash == status.current_revision => Self::Accepted,
-            None => Self::Pending("the rollout is not completed yet".into()),
+        let Some(status) = &fleet.status else { return Self::Accepted };
+        let hash = match revision {
+            Ok(compiled) => compiled.revision.hash().short(),
+            Err(faults) => return Self::Pending(faults.first().map(|(_, why)| why.clone()).unwrap_or_default()),
+        };
+        let is_update = status.update_revision.as_ref() == Some(&hash);
+        if !is_update && failed_revision_aside(fleet, status) != Some(&hash) {
+            return Self::not_started(fleet, now);
+        }
+        let reason_of = |condition| FleetReason::from_name(&find(&status.conditions, condition)?.reason);
+        if let Some(reason) = reason_of(ConditionType::Stalled).filter(|reason| REJECTIONS.contains(reason)) {
+            return Self::Rejected(super::message::message(reason, fleet, status));
+        }
+        if status.current_revision.as_ref() == Some(&hash)
+            || reason_of(ConditionType::Ready) == Some(FleetReason::Untried)
+        {
+            return Self::Accepted;
+        }
+        Self::Pending("the rollout is not completed yet".into())
+    }
+
+    /// Says what keeps the rollout from starting.
+    fn not_started(fleet: &AgentFleet, now: Timestamp) -> Self {
+        if let Some(pin) = &fleet.spec.revision {
+            return Self::Pending(format!(
+                "spec.revision pins it to revision {pin}; remove that field to roll them out"
+            ));
+        }
+        if fleet.spec.rollout.paused {
+            return Self::Pending("spec.rollout.paused is true; set it to false to roll them out".into());
+        }
+        match Freeze::of(fleet, now) {
+            Some(freeze) => Self::Frozen(freeze.to_string()),
+            None => Self::Pending("the rollout has not started yet".into()),
         }
     }
 }

@@ -1,54 +1,87 @@
-//! Decides from its facts whether the update has succeeded on an agent.
+//! Decides from its facts whether the update has succeeded on an agent. In each function, the first rule that applies
+//! decides.
 
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
 use jiff::Timestamp;
-use opamp::session::SILENCE_LIMIT;
+use opamp::{offers::OfferKind, session::SILENCE_LIMIT};
 use opamp_operator_api::{
-    agent_fleet::AgentFailure,
-    condition::ConditionStatus,
     reasons::AgentReason,
-    rollout::{RESTART_WINDOW, RolloutCounts, RolloutStatus},
+    rollout::{HealthBaseline, RESTART_WINDOW, RolloutStatus},
 };
 
-use crate::{
-    agent_facts::{AgentFacts, ConditionFacts, Coverage, RevisionFacts},
-    fleets::counters::add_failure,
-    rollout::{affected_agents::AffectedAgent, order::Threshold, progress::OfferProgress},
+use super::{
+    order::Threshold,
+    progress::{OfferProgress, RefusedOffer},
 };
+use crate::agent_facts::{AgentFacts, ConditionFacts, RevisionFacts};
 
 /// One restart may be part of applying the update, or a coincidence.
 const CRASH_LOOP_RESTARTS: i32 = 2;
 /// An agent that has missed this many polls has stopped.
 const MISSED_POLLS: u32 = 3;
 /// How long agents need at least to find another replica: three polls at the default interval of 30 s.
-const RETURN_PERIOD: Duration = Duration::from_secs(90);
-/// How long a leader may count an agent that has already left.
-const NEWS_DELAY: Duration = Duration::from_secs(5);
-const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
-/// Why lost agents have failed. Nobody knows their names, so `status.failures` cannot list them.
-pub(super) const LOST_MESSAGE: &str = "they have not returned since the operator's leader changed";
+pub(super) const RETURN_PERIOD: Duration = Duration::from_secs(90);
+/// How long the server may take a dead WebSocket for open: 30 s until it sends a ping, 20 s for the pong, and a margin.
+pub(super) const DEAD_SOCKET_PERIOD: Duration = Duration::from_secs(60);
 
-enum AgentVerdict<'a> {
+/// The result of the update on one agent.
+pub(super) enum Verdict<'a> {
     NotCounted,
     /// Its replica is silent.
     Unknown,
     Succeeded,
+    /// It runs the update without a problem, and succeeds at this time.
+    Soaking(Timestamp),
     /// The verdict changes at this time, unless the agent reports something before.
     Pending(Timestamp),
-    /// Contains a reason and a message.
-    Failed(&'a str, &'a str),
+    Failed(Failure<'a>),
 }
 
-/// The verdicts of all agents.
-#[derive(Default)]
-pub(super) struct StepEvaluation {
-    pub counts: RolloutCounts,
-    /// How many of the pending agents are unknown.
-    pub unknown: i64,
-    pub failures: Vec<AgentFailure>,
-    /// When the next verdict changes by itself.
-    pub deadline: Option<Timestamp>,
+/// Why an agent has failed.
+pub(super) struct Failure<'a> {
+    /// One word.
+    pub reason: &'a str,
+    /// Begins with the agent's own words, if it has any.
+    pub message: Cow<'a, str>,
+}
+
+impl<'a> Failure<'a> {
+    pub fn refusal(refusal: &'a RefusedOffer) -> Self {
+        Self { reason: &refusal.reason, message: Cow::Borrowed(&refusal.message) }
+    }
+
+    pub fn crash_loop(agent: &AgentFacts) -> Self {
+        Self { reason: "CrashLoop", message: with_health_error(agent, "the agent restarted twice within 10 minutes") }
+    }
+
+    pub fn unhealthy(agent: &AgentFacts) -> Self {
+        let reason = AgentReason::ReportedUnhealthy.declaration().name;
+        Self { reason, message: with_health_error(agent, "the agent is unhealthy") }
+    }
+
+    pub fn late(message: impl Into<Cow<'a, str>>) -> Self {
+        Self { reason: "ProgressDeadlineExceeded", message: message.into() }
+    }
+
+    /// Names the part of the update that the agent has not finished.
+    fn unfinished(agent: &AgentFacts, revision: &RevisionFacts) -> Self {
+        if agent.prerequisites[OfferKind::Packages] == Some(AgentReason::Downloading) {
+            return match revision.download {
+                Some(download) => Self::late(format!("the download of a package stands at {}%", download.percent)),
+                None => Self::late("the download of a package has not ended, and the agent reports no progress"),
+            };
+        }
+        Self::late(match agent.config_reason() {
+            Some(AgentReason::WaitingForPackages) => "the agent has not installed its packages",
+            Some(AgentReason::NotRunning) => AgentFacts::NOT_RUNNING,
+            _ => "the agent has not applied the update",
+        })
+    }
+}
+
+fn with_health_error(agent: &AgentFacts, what: &'static str) -> Cow<'static, str> {
+    agent.health_error.as_ref().map_or(Cow::Borrowed(what), |error| Cow::Owned(format!("{error} ({what})")))
 }
 
 /// What an agent must achieve in a step.
@@ -56,6 +89,8 @@ pub(super) struct StepCriteria<'a> {
     pub fleet_uid: &'a str,
     pub update: &'a str,
     pub rollout: &'a RolloutStatus,
+    /// Whether replicas keep the update from the agents that do not have it yet.
+    pub is_paused: bool,
     pub soak: Duration,
     /// The shortest soak of this step and the earlier ones.
     pub shortest_soak: Duration,
@@ -69,29 +104,246 @@ pub(super) struct StepCriteria<'a> {
     pub timeout: Timestamp,
     /// The time until which the facts are complete.
     pub now: Timestamp,
-    pub coverage: Coverage,
-    /// Whether this leader has already compared the counts in the status with news of all agents.
-    pub is_counted_by_this_leader: bool,
 }
 
-impl StepEvaluation {
-    /// Counts this many agents with the same verdict.
-    fn add(&mut self, verdict: &AgentVerdict<'_>, agents: i64) {
-        match verdict {
-            AgentVerdict::NotCounted => return,
-            AgentVerdict::Succeeded => self.counts.succeeded += agents,
-            AgentVerdict::Unknown => {
-                self.counts.pending += agents;
-                self.unknown += agents;
-            }
-            AgentVerdict::Pending(until) => {
-                self.counts.pending += agents;
-                self.deadline = Some(self.deadline.map_or(*until, |earliest| earliest.min(*until)));
-            }
-            AgentVerdict::Failed(..) => self.counts.failed += agents,
+impl StepCriteria<'_> {
+    /// Returns the verdict of an agent in the step.
+    pub fn verdict<'a>(&self, agent: &'a AgentFacts, progress: &OfferProgress) -> Verdict<'a> {
+        let verdict = match self.offered(agent) {
+            Some(revision) if agent.awaits_delivery() => self.before_delivery(agent, revision),
+            Some(revision) => self.with_update(agent, revision, progress),
+            None => self.without_update(agent),
+        };
+        if matches!(verdict, Verdict::NotCounted | Verdict::Unknown | Verdict::Succeeded) {
+            return verdict;
         }
-        self.counts.given += agents;
+        // Its exit is no result of the update.
+        if self.was_short_lived(agent) {
+            return Verdict::NotCounted;
+        }
+        if matches!(verdict, Verdict::Failed(_)) {
+            return verdict;
+        }
+        // In a fleet of short-lived agents, there is always a new one. It must not delay the rollout.
+        if self.is_new(agent) {
+            return Verdict::NotCounted;
+        }
+        if self.timeout <= self.now {
+            return timed_out(agent, progress);
+        }
+        verdict
     }
+
+    /// Returns the revision of an agent, if it is the update of this attempt.
+    pub fn offered<'a>(&self, agent: &'a AgentFacts) -> Option<&'a RevisionFacts> {
+        let revision = agent.revision.as_ref()?;
+        let is_update = *revision.hash == *self.update && *revision.fleet_uid == *self.fleet_uid;
+        (is_update && revision.rollout_epoch >= self.rollout.internal.attempt_epoch).then_some(revision)
+    }
+
+    fn without_update(&self, agent: &AgentFacts) -> Verdict<'static> {
+        if agent.is_unknown {
+            return Verdict::Unknown;
+        }
+        if !agent.is_connected() || self.is_paused {
+            return Verdict::NotCounted;
+        }
+        Verdict::Pending(self.timeout)
+    }
+
+    /// Whatever happens to an agent before it is sent the update says nothing about the update.
+    fn before_delivery(&self, agent: &AgentFacts, revision: &RevisionFacts) -> Verdict<'static> {
+        let verdict = self.without_update(agent);
+        let (Verdict::Pending(_), Some(patience)) = (&verdict, longest_silence(agent)) else { return verdict };
+        // An agent that has stopped polling looks connected for minutes.
+        let overdue_at = after(revision.since.max(self.observed_since), patience);
+        if overdue_at <= self.now { Verdict::NotCounted } else { Verdict::Pending(overdue_at) }
+    }
+
+    fn with_update<'a>(
+        &self,
+        agent: &'a AgentFacts,
+        revision: &RevisionFacts,
+        progress: &OfferProgress,
+    ) -> Verdict<'a> {
+        let refusal = self.refusal(agent, revision);
+        // A failure stays true, however old the news is.
+        if agent.is_unknown && !matches!(refusal, Some(Verdict::Failed(_))) {
+            return Verdict::Unknown;
+        }
+        if let Some(verdict) = refusal {
+            return verdict;
+        }
+        match agent.connected {
+            Some(left) if !left.is_true() => self.after_disconnect(agent, revision, progress, left),
+            Some(_) | None => self.while_connected(agent, revision, progress),
+        }
+    }
+
+    fn refusal<'a>(&self, agent: &'a AgentFacts, revision: &RevisionFacts) -> Option<Verdict<'a>> {
+        if let OfferProgress::Refused(refusal) = &agent.progress {
+            // The agent's replica offers again what failed in an earlier attempt.
+            if refusal.at.is_some_and(|failed_at| Some(failed_at) < self.attempt_started_at()) {
+                return Some(self.fails_if_it_lasts(revision.undisturbed_since, Failure::refusal(refusal)));
+            }
+            return Some(Verdict::Failed(Failure::refusal(refusal)));
+        }
+        is_crash_loop(revision, self.now).then(|| Verdict::Failed(Failure::crash_loop(agent)))
+    }
+
+    fn while_connected(
+        &self,
+        agent: &AgentFacts,
+        revision: &RevisionFacts,
+        progress: &OfferProgress,
+    ) -> Verdict<'static> {
+        let since = unchanged_since(agent, revision);
+        // The configuration that the agent still runs may be the reason for its health.
+        if *progress == OfferProgress::Applying
+            && let Some(download) = revision.download
+        {
+            return self.fails_if_it_lasts(since.max(download.at), Failure::unfinished(agent, revision));
+        }
+        if is_unhealthy(agent, revision) {
+            return self.fails_if_it_lasts(since, Failure::late(Failure::unhealthy(agent).message));
+        }
+        match progress {
+            OfferProgress::Applied => self.after_soak(agent, since, self.soak),
+            OfferProgress::Connecting => Verdict::Pending(self.timeout),
+            // Old supervisors do not report content that they already have.
+            OfferProgress::Unanswered => {
+                let period = self.progress_deadline.max(self.soak).max(DEAD_SOCKET_PERIOD);
+                match self.after_soak(agent, since.max(self.observed_since), period) {
+                    Verdict::Soaking(end) => Verdict::Pending(end),
+                    verdict => verdict,
+                }
+            }
+            OfferProgress::Applying | OfferProgress::Refused(_) => {
+                self.fails_if_it_lasts(since, Failure::unfinished(agent, revision))
+            }
+        }
+    }
+
+    fn after_disconnect(
+        &self,
+        agent: &AgentFacts,
+        revision: &RevisionFacts,
+        progress: &OfferProgress,
+        left: ConditionFacts,
+    ) -> Verdict<'static> {
+        let was_working = *progress == OfferProgress::Applied && !is_unhealthy(agent, revision);
+        let has_soaked = |soak| was_working && self.has_soaked_before_leaving(agent, revision, soak, left);
+        // It has succeeded in an earlier step, and says nothing about this one.
+        if left.since < self.step_started_at && has_soaked(self.shortest_soak) {
+            return Verdict::NotCounted;
+        }
+        if has_soaked(self.soak) {
+            return Verdict::Succeeded;
+        }
+        self.fails_if_it_lasts(left.since, Failure::late("the agent disconnected after it was offered the update"))
+    }
+
+    /// Returns whether an agent had run its revision for `soak` when it was last known to be alive.
+    fn has_soaked_before_leaving(
+        &self,
+        agent: &AgentFacts,
+        revision: &RevisionFacts,
+        soak: Duration,
+        left: ConditionFacts,
+    ) -> bool {
+        let end = after(unchanged_since(agent, revision), soak);
+        if self.awaits_poll(agent, end).is_some() {
+            return false;
+        }
+        if soak.is_zero() {
+            return true;
+        }
+        match left.reason {
+            // Nobody knows how long before that its replica has failed.
+            Some(AgentReason::ReplicaGone) => false,
+            Some(AgentReason::HeartbeatMissing) => after(end, SILENCE_LIMIT) <= left.since,
+            _ => end <= left.since,
+        }
+    }
+
+    /// Returns the verdict of a connected agent that succeeds if it stays as it is for `period`.
+    fn after_soak(&self, agent: &AgentFacts, since: Timestamp, period: Duration) -> Verdict<'static> {
+        let end = after(since.max(self.step_started_at), period);
+        if self.now < end {
+            return Verdict::Soaking(end);
+        }
+        if let Some((last_poll, patience)) = self.awaits_poll(agent, end) {
+            let failure = Failure::late("the agent stopped polling after it was offered the update");
+            return self.fails_if_it_lasts(after(last_poll.max(since), patience), failure);
+        }
+        Verdict::Succeeded
+    }
+
+    /// If an agent has yet to prove with a poll that it was alive at `time`, returns its last poll, and how long the
+    /// next one may take.
+    fn awaits_poll(&self, agent: &AgentFacts, time: Timestamp) -> Option<(Timestamp, Duration)> {
+        let patience = poll_deadline(agent, self.rollout)?;
+        let last_poll = agent.session?.heard_at;
+        (last_poll < time).then_some((last_poll, patience))
+    }
+
+    /// Returns the verdict of an agent that fails once its state has lasted for the progress deadline.
+    pub fn fails_if_it_lasts<'a>(&self, since: Timestamp, failure: Failure<'a>) -> Verdict<'a> {
+        let end = after(since.max(self.observed_since), self.progress_deadline);
+        if end <= self.now { Verdict::Failed(failure) } else { Verdict::Pending(end) }
+    }
+
+    /// Returns whether an agent has joined during this attempt, and has said goodbye.
+    fn was_short_lived(&self, agent: &AgentFacts) -> bool {
+        agent.said_goodbye() && agent.joined > self.attempt_started_at()
+    }
+
+    /// Returns whether an agent has joined during the step.
+    fn is_new(&self, agent: &AgentFacts) -> bool {
+        // If the leader has changed, agents without an object may only be returning from the previous one.
+        if self.observed_since > self.step_started_at {
+            return agent.joined > Some(after(self.observed_since, self.progress_deadline.max(RETURN_PERIOD)));
+        }
+        agent.joined > Some(self.step_started_at)
+    }
+
+    fn attempt_started_at(&self) -> Option<Timestamp> {
+        self.rollout.started_at.as_ref().map(|time| time.0)
+    }
+}
+
+fn timed_out(agent: &AgentFacts, progress: &OfferProgress) -> Verdict<'static> {
+    if agent.awaits_delivery() {
+        return Verdict::Failed(Failure::late(
+            "the operator could not send the update; see the conditions of the Agent",
+        ));
+    }
+    if *progress == OfferProgress::Connecting {
+        return Verdict::Failed(Failure::late("the agent lacks its settings; see status.connectionSettings"));
+    }
+    Verdict::Failed(Failure::late(with_health_error(agent, "the agent did not stay connected and healthy")))
+}
+
+/// Returns whether an agent is unhealthy, and was not so with the last good revision.
+fn is_unhealthy(agent: &AgentFacts, revision: &RevisionFacts) -> bool {
+    agent.is_unhealthy() && revision.baseline != HealthBaseline::Unhealthy
+}
+
+/// Returns since when nothing has happened to an agent that starts its soak again.
+fn unchanged_since(agent: &AgentFacts, revision: &RevisionFacts) -> Timestamp {
+    let mut since = revision.undisturbed_since;
+    if let Some(health) = agent.healthy
+        && revision.baseline != HealthBaseline::Unhealthy
+    {
+        since = since.max(health.since);
+    }
+    if let Some(applied) = agent.config_applied {
+        since = since.max(applied.since);
+    }
+    if let Some(session) = agent.session {
+        since = since.max(session.connected_since());
+    }
+    since
 }
 
 pub(super) fn after(start: Timestamp, period: Duration) -> Timestamp {
@@ -106,219 +358,13 @@ pub(super) fn is_crash_loop(revision: &RevisionFacts, now: Timestamp) -> bool {
 /// polls looks connected until it has been silent for minutes. Without this proof in the first step, agents that the
 /// update has killed would pass all steps.
 pub(super) fn poll_deadline(agent: &AgentFacts, rollout: &RolloutStatus) -> Option<Duration> {
-    if rollout.step_number() != 1 || Threshold::of(rollout) == Threshold::All {
+    if rollout.step != 1 || Threshold::of(rollout) == Threshold::All {
         return None;
     }
+    longest_silence(agent)
+}
+
+/// Returns how long an agent that polls may be silent.
+pub(super) fn longest_silence(agent: &AgentFacts) -> Option<Duration> {
     Some(agent.session?.poll_interval?.saturating_mul(MISSED_POLLS))
-}
-
-/// Returns whether an agent had run its revision for `soak` when it was last known to be alive.
-fn has_soaked_before_leaving(since: Timestamp, soak: Duration, left: ConditionFacts) -> bool {
-    if soak.is_zero() {
-        return true;
-    }
-    // Nobody knows how long before that its replica has failed.
-    if left.reason == Some(AgentReason::ReplicaGone) {
-        return false;
-    }
-    let silence = if left.reason == Some(AgentReason::HeartbeatMissing) { SILENCE_LIMIT } else { Duration::ZERO };
-    after(since, soak + silence) <= left.since
-}
-
-impl StepCriteria<'_> {
-    pub(super) fn evaluate(&self, affected: &[AffectedAgent]) -> StepEvaluation {
-        let (mut all, threshold) = (StepEvaluation::default(), Threshold::of(self.rollout));
-        let mut departures = 0;
-        for member in affected {
-            all.counts.affected += 1;
-            // Selectors and templates say nothing about it, so it may belong to any step.
-            let is_unplaced = member.agent.lacks_attributes && member.agent.is_unknown;
-            let verdict = match &member.error {
-                _ if is_unplaced => self.verdict(&member.agent, member.progress()),
-                Some(error) if self.rollout.step_number() == 0 && member.agent.is_connected() => {
-                    AgentVerdict::Failed(AgentReason::TemplateFailed.declaration().name, error)
-                }
-                _ if threshold.includes(member.position(self.rollout)) => {
-                    self.verdict(&member.agent, member.progress())
-                }
-                Some(_) | None => continue,
-            };
-            if matches!(verdict, AgentVerdict::NotCounted) && self.has_left_this_step(&member.agent) {
-                departures += 1;
-            }
-            // It stops the step, but a new leader must not expect it there.
-            if is_unplaced && matches!(verdict, AgentVerdict::Unknown) {
-                all.unknown += 1;
-                continue;
-            }
-            all.add(&verdict, 1);
-            if let AgentVerdict::Failed(reason, message) = verdict {
-                add_failure(&mut all.failures, &member.agent, reason, message);
-            }
-        }
-        let lost = self.lost_agents(all.counts.given, departures);
-        if lost > 0 {
-            all.add(&self.verdict_of_lost(), lost);
-            all.counts.affected += lost;
-            all.counts.lost = lost;
-        }
-        all
-    }
-
-    /// Returns how many agents the status counts in this step beyond the `known` ones. If an agent has no object, or
-    /// an old one, nothing else remains of it after it has died together with the leader. `departures` have left the
-    /// step without blame, and the previous leader may still have counted them.
-    fn lost_agents(&self, known: i64, departures: i64) -> i64 {
-        let recorded = &self.rollout.agents;
-        let missing = (recorded.given - known).max(0);
-        let still_lost = missing.min(recorded.lost);
-        // This leader has seen why the others have left the step.
-        if self.is_counted_by_this_leader {
-            return still_lost;
-        }
-        // Whoever is missing had succeeded already.
-        if recorded.succeeded == recorded.given {
-            return 0;
-        }
-        still_lost.max(missing - departures)
-    }
-
-    /// Returns whether a replica has seen an agent leave during this step, or just before it.
-    fn has_left_this_step(&self, agent: &AgentFacts) -> bool {
-        let Some(left) = agent.connected.filter(|connected| !connected.is_true()) else { return false };
-        left.reason != Some(AgentReason::ReplicaGone) && after(left.since, NEWS_DELAY) >= self.step_started_at
-    }
-
-    /// Lost agents have the same time to return as those that have disconnected. Some of them may poll.
-    fn verdict_of_lost(&self) -> AgentVerdict<'static> {
-        if self.coverage == Coverage::Partial || self.now < after(self.observed_since, RETURN_PERIOD) {
-            return AgentVerdict::Unknown;
-        }
-        self.once(self.observed_since, self.progress_deadline, AgentVerdict::Failed(DEADLINE_EXCEEDED, LOST_MESSAGE))
-    }
-
-    /// Returns the revision of an agent, if it is the update of this attempt.
-    fn offered<'a>(&self, agent: &'a AgentFacts) -> Option<&'a RevisionFacts> {
-        agent.revision.as_ref().filter(|revision| {
-            (&*revision.hash, &*revision.fleet_uid) == (self.update, self.fleet_uid)
-                && revision.rollout_epoch >= self.rollout.attempt
-        })
-    }
-
-    /// Returns whether an agent has joined during this attempt, and has said goodbye.
-    fn was_short_lived(&self, agent: &AgentFacts) -> bool {
-        agent.said_goodbye() && agent.joined > self.rollout.started_at.as_ref().map(|time| time.0)
-    }
-
-    fn verdict<'a>(&self, agent: &'a AgentFacts, progress: &OfferProgress) -> AgentVerdict<'a> {
-        let offered = self.offered(agent);
-        if agent.is_unknown {
-            let refusal = offered.and_then(|revision| self.refusal(agent, revision));
-            return refusal.filter(|it| matches!(it, AgentVerdict::Failed(..))).unwrap_or(AgentVerdict::Unknown);
-        }
-        // In a fleet of short-lived agents, there is always a new one. It must not delay the rollout.
-        let is_new = agent.joined > self.new_after();
-        let verdict = match offered {
-            Some(revision) => self.refusal(agent, revision).unwrap_or_else(|| self.progress(agent, revision, progress)),
-            None if agent.is_connected() => AgentVerdict::Pending(self.timeout),
-            None => AgentVerdict::NotCounted,
-        };
-        match verdict {
-            AgentVerdict::Pending(_) | AgentVerdict::Failed(..) if self.was_short_lived(agent) => {
-                AgentVerdict::NotCounted
-            }
-            AgentVerdict::Pending(_) if is_new => AgentVerdict::NotCounted,
-            AgentVerdict::Pending(_) if self.timeout <= self.now && *progress == OfferProgress::Connecting => {
-                AgentVerdict::Failed(DEADLINE_EXCEEDED, "the agent lacks its settings; see status.connectionSettings")
-            }
-            AgentVerdict::Pending(_) if self.timeout <= self.now => {
-                AgentVerdict::Failed(DEADLINE_EXCEEDED, "the agent did not stay connected and healthy with the update")
-            }
-            verdict => verdict,
-        }
-    }
-
-    /// Returns after which time an agent has joined during the step. If the leader has changed, agents without an
-    /// object may only be returning from the previous one.
-    fn new_after(&self) -> Option<Timestamp> {
-        if self.observed_since > self.step_started_at {
-            return Some(after(self.observed_since, self.progress_deadline.max(RETURN_PERIOD)));
-        }
-        self.rollout.step_started_at.as_ref().map(|time| time.0)
-    }
-
-    fn refusal<'a>(&self, agent: &'a AgentFacts, revision: &RevisionFacts) -> Option<AgentVerdict<'a>> {
-        let OfferProgress::Refused(refusal) = &agent.progress else {
-            let crash_loop = AgentVerdict::Failed("CrashLoop", "the agent restarted twice within 10 minutes");
-            return is_crash_loop(revision, self.now).then_some(crash_loop);
-        };
-        let failed = AgentVerdict::Failed(&refusal.reason, &refusal.message);
-        // The agent's replica offers again what failed in an earlier attempt.
-        let is_old = refusal.at.zip(self.rollout.started_at.as_ref()).is_some_and(|(at, start)| at < start.0);
-        Some(if is_old { self.once(revision.undisturbed_since, self.progress_deadline, failed) } else { failed })
-    }
-
-    fn progress(
-        &self,
-        agent: &AgentFacts,
-        revision: &RevisionFacts,
-        progress: &OfferProgress,
-    ) -> AgentVerdict<'static> {
-        let health = agent.healthy.as_ref().filter(|_| !revision.was_unhealthy);
-        let is_unhealthy = health.is_some_and(|health| health.status == ConditionStatus::False);
-        let changes = [health, agent.config_applied.as_ref()].into_iter().flatten().map(|condition| condition.since);
-        let session = agent.session.map(|session| session.connected_since());
-        let since = changes.chain(session).fold(revision.undisturbed_since, Timestamp::max);
-        let late = |since, why| self.once(since, self.progress_deadline, AgentVerdict::Failed(DEADLINE_EXCEEDED, why));
-
-        if let Some(left) = agent.connected.filter(|connected| !connected.is_true()) {
-            let was_working = *progress == OfferProgress::Applied && !is_unhealthy;
-            let last_poll = poll_deadline(agent, self.rollout).and(agent.session).map(|session| session.heard_at);
-            let has_soaked = |soak: Duration| {
-                let has_polled = last_poll.is_none_or(|last_poll| after(since, soak) <= last_poll);
-                was_working && has_polled && has_soaked_before_leaving(since, soak, left)
-            };
-            let has_left_before = self.rollout.step_started_at.as_ref().is_some_and(|start| left.since < start.0);
-            return if has_left_before && has_soaked(self.shortest_soak) {
-                AgentVerdict::NotCounted
-            } else if has_soaked(self.soak) {
-                AgentVerdict::Succeeded
-            } else {
-                late(left.since, "the agent disconnected after it was offered the update")
-            };
-        }
-        match progress {
-            _ if is_unhealthy => late(since, "the agent is unhealthy; see its status.health"),
-            OfferProgress::Applied => self.soak(agent, since, self.soak),
-            OfferProgress::Connecting => AgentVerdict::Pending(self.timeout),
-            // Old supervisors do not report content that they already have.
-            OfferProgress::Unanswered => {
-                self.soak(agent, since.max(self.observed_since), self.progress_deadline.max(self.soak))
-            }
-            OfferProgress::Applying | OfferProgress::Refused(_) => late(since, "the agent has not applied the update"),
-        }
-    }
-
-    /// Returns the verdict of a connected agent that succeeds if it stays as it is for `period`.
-    fn soak(&self, agent: &AgentFacts, since: Timestamp, period: Duration) -> AgentVerdict<'static> {
-        let end = after(since.max(self.step_started_at), period);
-        if self.now < end {
-            return AgentVerdict::Pending(end);
-        }
-        if let Some(deadline) = poll_deadline(agent, self.rollout)
-            && let Some(session) = agent.session
-            && session.heard_at < end
-        {
-            let failed =
-                AgentVerdict::Failed(DEADLINE_EXCEEDED, "the agent stopped polling after it was offered the update");
-            return self.once(after(session.heard_at.max(since), deadline), self.progress_deadline, failed);
-        }
-        AgentVerdict::Succeeded
-    }
-
-    /// Returns `verdict` once a state has lasted for `period`.
-    fn once<'a>(&self, since: Timestamp, period: Duration, verdict: AgentVerdict<'a>) -> AgentVerdict<'a> {
-        let end = after(since.max(self.observed_since), period);
-        if end <= self.now { verdict } else { AgentVerdict::Pending(end) }
-    }
 }

@@ -104,6 +104,8 @@ struct SentOffer {
     times_in_session: u32,
     /// Whether the agent has reported its status in this session, which proves that it arrived.
     is_reported: bool,
+    /// Whether the last report about it says that the agent has applied it.
+    is_applied: bool,
     /// The server does not repeat the offer before this time, unless it has another reason.
     retry_at: Instant,
 }
@@ -192,6 +194,7 @@ impl OfferHistory {
             times: times.saturating_add(1),
             times_in_session: times_in_session.saturating_add(1),
             is_reported: false,
+            is_applied: false,
             retry_at: now + retry_delay(INITIAL_RETRY_DELAY, times, MAX_RETRY_DELAY),
         });
         // Until the agent sends its next message, it is unknown whether it still has the previous offer.
@@ -200,9 +203,23 @@ impl OfferHistory {
     }
 
     /// Begins a new session. What was sent before may be lost, or is the reason for the reconnect.
-    pub(crate) fn begin_session(&mut self) {
-        if let Some(sent) = &mut self.sent {
-            (sent.times_in_session, sent.is_reported) = (0, false);
+    pub(crate) fn begin_session(&mut self, rules: &OfferRules) {
+        let Some(sent) = &mut self.sent else { return };
+        sent.times_in_session = 0;
+        sent.is_reported = false;
+        // The offer has worked. If the agent lacks it now, its machine has returned to a snapshot, for example.
+        if sent.is_applied && rules.delivery == OfferDelivery::EachSession && !rules.reports_progress {
+            sent.times = 0;
+        }
+    }
+
+    /// Forgets that the agent has reported on the offer, because another server may have replaced it since.
+    pub(crate) fn forget_result(&mut self) {
+        let Some(sent) = self.sent.as_mut().filter(|sent| sent.is_reported) else { return };
+        sent.is_reported = false;
+        sent.times_in_session = 1;
+        if sent.is_applied {
+            sent.times = 1;
         }
     }
 
@@ -210,8 +227,9 @@ impl OfferHistory {
     pub(crate) fn reported(&mut self, report: &OfferReport) {
         self.restored_hash = None;
         self.is_reoffered &= report.state == OfferState::Failed;
-        if let Some(sent) = &mut self.sent {
-            sent.is_reported |= report.hash == sent.hash.as_bytes();
+        if let Some(sent) = self.sent.as_mut().filter(|sent| report.hash == sent.hash.as_bytes()) {
+            sent.is_reported = true;
+            sent.is_applied = report.state == OfferState::Applied;
         }
     }
 
@@ -225,6 +243,14 @@ impl OfferHistory {
     pub(crate) fn confirm_delivery(&mut self, rules: &OfferRules) -> bool {
         let sent = self.sent.filter(|sent| rules.delivery == OfferDelivery::Once && sent.is_of_this_session());
         sent.is_some_and(|sent| self.delivered.replace(sent.hash) != Some(sent.hash))
+    }
+
+    pub(crate) fn last_sent(&self) -> Option<OfferHash> {
+        Some(self.sent?.hash)
+    }
+
+    pub(crate) fn is_sent_in_this_session(&self) -> bool {
+        self.sent.is_some_and(|sent| sent.is_of_this_session())
     }
 
     /// Returns when a reply may repeat the last offer.

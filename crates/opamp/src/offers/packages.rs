@@ -146,6 +146,20 @@ impl PackageReports {
         let texts = self.0.iter().flat_map(|it| [&it.name, &it.installed_version, &it.offered_version, &it.error]);
         texts.map(|text| text_bytes(text)).sum()
     }
+
+    /// Returns how much of the offered packages the agent has downloaded, from 0 to 100. Each package counts the same.
+    #[must_use]
+    pub fn downloaded_percent(&self) -> u8 {
+        let offered = self.0.iter().filter(|report| report.offered_hash.is_some());
+        let percent = |report: &PackageReport| match report.state {
+            PackageStatusEnum::Installed | PackageStatusEnum::Installing => 100,
+            _ => report.download.map_or(0, |(percent, _)| percent),
+        };
+        let packages = i64::try_from(offered.clone().count()).unwrap_or(i64::MAX);
+        let average = offered.map(percent).sum::<i64>().checked_div(packages).unwrap_or_default();
+        u8::try_from(average).unwrap_or_default()
+    }
+
     /// Truncates a report. Offered packages come first, so that local packages cannot displace them.
     fn new(statuses: &PackageStatuses) -> Self {
         let mut packages: Vec<_> = statuses.packages.iter().collect();

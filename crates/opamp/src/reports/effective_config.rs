@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use super::attribute_map::AttributeMap;
+use super::{attribute_map::AttributeMap, words::Words};
 use crate::{messages::AgentConfigFile, offers::OfferHash, text::shorten};
 
 /// Maximum number of stored roles, and maximum length of each role and file name in bytes.
@@ -34,6 +34,12 @@ pub struct EffectiveConfigSummary {
     pub size: usize,
     /// The roles of the first files that have one, by name.
     pub roles: Option<AttributeMap>,
+    /// The words in the bodies.
+    pub words: Words,
+    /// Whether the files are exactly those of an offer that the agent has reported on.
+    pub is_echo: bool,
+    /// Whether the agent has reported on another offer since. Some clients send their files only in a full report.
+    pub is_outdated: bool,
 }
 
 /// Returns the hash and the total size of the files. Their bodies are opaque bytes (CFG-14).
@@ -43,7 +49,12 @@ pub fn summarise(text: &EffectiveConfigText) -> EffectiveConfigSummary {
     let roles = text.files.iter().filter(|(_, file)| !file.role.is_empty()).take(ROLES_LIMIT);
     let roles: AttributeMap =
         roles.map(|(name, file)| (shorten(name, TEXT_LIMIT), shorten(&file.role, TEXT_LIMIT))).collect();
+    let mut words = Words::default();
+    text.files.values().for_each(|file| words.add(&file.body));
     EffectiveConfigSummary {
+        words,
+        is_echo: false,
+        is_outdated: false,
         hash: *OfferHash::of_files_with_roles(files).as_bytes(),
         size: text.files.values().map(|file| file.body.len()).sum(),
         roles: roles.unless_empty(),

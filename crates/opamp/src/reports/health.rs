@@ -30,15 +30,59 @@ pub struct Health {
     pub last_error: String,
     /// The first attributes in alphabetical order.
     pub attributes: Option<AttributeMap>,
-    /// When the agent started. `None` if it is not running.
+    /// When the agent started. `None` if it is not running. See [`Self::after`].
     pub started_at: Option<Timestamp>,
+    /// The last start time that the agent has reported.
+    pub reported_start: Option<Timestamp>,
     /// The first unhealthy components, up to a limit.
     pub unhealthy_components: Vec<UnhealthyComponent>,
     /// The number of other unhealthy components.
     pub unhealthy_left_out: u32,
 }
 
+/// Whether an agent may have restarted since its last report of a start time.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Continuity {
+    /// It has stayed on its connection, and has not said that it is down.
+    Unbroken,
+    /// It has connected again, has restarted its counter, is applying an offer, or was told to restart.
+    Broken,
+}
+
 impl Health {
+    /// Decides what the start time in a report means. Collectors send the time of each change of their health as their
+    /// start time, and none while a component is unhealthy (opentelemetry-collector-contrib#50197). So a new start time
+    /// is a restart only if something else suggests one, too.
+    pub(crate) fn after(mut self, previous: &Self, report: &ComponentHealth, continuity: Continuity) -> Self {
+        if self.reported_start.is_none() {
+            // Only a running process reports on its components.
+            if !report.component_health_map.is_empty() {
+                self.started_at = previous.started_at;
+                self.reported_start = previous.reported_start;
+            }
+            return self;
+        }
+        let was_down = previous.started_at.is_none();
+        let dates_its_status = ![0, report.start_time_unix_nano].contains(&report.status_time_unix_nano);
+        let may_have_restarted = was_down || dates_its_status || continuity == Continuity::Broken;
+        if self.reported_start == previous.reported_start || !may_have_restarted {
+            self.started_at = previous.started_at;
+        }
+        self
+    }
+
+    /// Makes the agent unhealthy if one of its components is. The OpAMP bridge stays healthy while its collectors fail.
+    pub(crate) fn with_components(mut self) -> Self {
+        if self.healthy
+            && let Some(first) = self.unhealthy_components.first()
+        {
+            self.healthy = false;
+            let cause = if first.last_error.is_empty() { &first.status } else { &first.last_error };
+            self.last_error = format!("collector {} is unhealthy: {cause}", first.path);
+        }
+        self
+    }
+
     pub(super) fn memory_bytes(&self) -> usize {
         let components = &self.unhealthy_components;
         let texts = components.iter().flat_map(|it| [&*it.path, &*it.status, &*it.last_error]);
@@ -70,6 +114,7 @@ pub fn health(root: &ComponentHealth) -> Health {
         last_error: shorten(&root.last_error, ERROR_LIMIT),
         attributes: collect(&root.attributes, ATTRIBUTES_LIMIT, |_| true).unless_empty(),
         started_at: start_time(root.start_time_unix_nano),
+        reported_start: start_time(root.start_time_unix_nano),
         unhealthy_components: Vec::new(),
         unhealthy_left_out: 0,
     };
@@ -144,6 +189,7 @@ mod tests {
                     attributes: None,
                 }],
                 unhealthy_left_out: 0,
+                reported_start: None
             }
         );
     }

@@ -9,12 +9,15 @@ pub mod collectors;
 mod components;
 mod effective_config;
 mod health;
+mod words;
 
 pub use attribute_map::AttributeMap;
 pub use attributes::{Attributes, attributes};
 pub use components::{ComponentsSummary, component_names, count_components};
 pub use effective_config::{EffectiveConfigSummary, EffectiveConfigText, summarise};
+pub(crate) use health::Continuity;
 pub use health::{Health, UnhealthyComponent, health};
+pub use words::Words;
 
 use crate::{
     capabilities::CapabilitySet,

@@ -155,6 +155,7 @@ impl Session {
             if is_due && rules.delivery == OfferDelivery::Once && self.duplicate_candidates.are_expired(now.instant) {
                 self.expect_reconnect();
             }
+            effects.has_offer |= is_due;
             is_due.then(|| offer.encoded.clone())
         });
         self.heartbeat_interval =

@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl Session {
-    fn is_otel_bridge(&self) -> bool {
+    pub(super) fn is_otel_bridge(&self) -> bool {
         self.record.description.as_ref().and_then(|attributes| attributes.get("service.name"))
             == Some(OTEL_BRIDGE_SERVICE_NAME)
     }

@@ -15,6 +15,8 @@ pub struct Effects {
     /// Messages to send. Each received message gets exactly one reply on its channel. Other channels may get pushed
     /// messages. [`Channel::Http`] only gets the reply to the current request.
     pub send: Vec<(Channel, Outbound)>,
+    /// Whether one of these messages contains an offer.
+    pub has_offer: bool,
     /// The WebSocket that the caller must ping, to find out whether it is alive. Pass the answer to
     /// [`super::Session::pong`] (AMB-14).
     pub ping: Option<ConnectionId>,

@@ -57,7 +57,7 @@ use crate::{
     offers::{
         CertificateRequests, FailedOffer, Offer, OfferHash, OfferKind, OfferState, PerKind, history::OfferHistory,
     },
-    reports::{AgentRecord, Attributes, ComponentsSummary},
+    reports::{AgentRecord, Attributes, ComponentsSummary, Continuity},
     time::Now,
 };
 
@@ -79,6 +79,11 @@ pub struct Session {
     gaps: GapLimiter,
     full_state_request: ReportRequest,
     completeness: Completeness,
+    continuity: Continuity,
+    /// Whether the agent's process has talked to another session before this one.
+    has_missed_first_message: bool,
+    /// Whether some polls of the agent go to other servers.
+    polls_elsewhere: bool,
     /// `None` unless the server needs the components, to save memory.
     components_request: Option<Box<ReportRequest>>,
     /// `None` for the kinds that the agent never got, to save memory.
@@ -132,6 +137,9 @@ impl Session {
             gaps: GapLimiter::default(),
             full_state_request: ReportRequest::default(),
             completeness: Completeness::Partial,
+            continuity: Continuity::Broken,
+            has_missed_first_message: false,
+            polls_elsewhere: false,
             components_request: None,
             offers: PerKind::default(),
             queue: None,
@@ -193,6 +201,13 @@ impl Session {
         self.completeness == Completeness::Partial
     }
 
+    /// Returns whether the agent has a configuration that another server may have given it since its last poll here.
+    #[must_use]
+    pub fn is_configured_elsewhere(&self) -> bool {
+        let report = self.record.offers[OfferKind::RemoteConfig].report.as_ref();
+        self.polls_elsewhere && report.is_some_and(|report| !report.hash.is_empty())
+    }
+
     /// Returns the agent's current or last presence. `None` if the agent has sent no message yet, or only a request for
     /// a new instance UID.
     #[must_use]
@@ -206,9 +221,10 @@ impl Session {
         self.presence().filter(|presence| presence.end.is_none()).map(|presence| presence.channel)
     }
 
-    /// Offers again what failed at this agent, because a user requested it. [`Self::push`] or the next reply contains
-    /// the offer.
+    /// Offers again what failed at this agent, because a user requested it. Also repeats the configuration, which an
+    /// agent may have lost without knowing it. [`Self::push`] or the next reply contains the offer.
     pub fn reoffer(&mut self) {
+        self.repeat_lost_offer(OfferKind::RemoteConfig);
         for (status, history) in self.record.offers.0.iter_mut().zip(&mut self.offers.0) {
             let reports_failure = status.report.as_ref().is_some_and(|report| report.state == OfferState::Failed);
             if status.failed.take().is_some() || reports_failure {
@@ -235,6 +251,18 @@ impl Session {
         let history = self.offers[kind].get_or_insert_default();
         history.delivered = None;
         history.reoffer();
+    }
+
+    /// Returns the last offer of this kind that this session has sent.
+    #[must_use]
+    pub fn last_sent(&self, kind: OfferKind) -> Option<OfferHash> {
+        self.offers[kind].as_ref()?.last_sent()
+    }
+
+    /// Returns whether the agent has got an offer of this kind since it last connected or restarted.
+    #[must_use]
+    pub fn has_sent_since_start(&self, kind: OfferKind) -> bool {
+        self.offers[kind].as_ref().is_some_and(|history| history.is_sent_in_this_session())
     }
 
     /// Returns the offer that an agent without status reports has probably applied: the agent sent another message on

@@ -13,6 +13,7 @@ use crate::{
     channel::Channel,
     messages::{AgentToServer, CustomMessage, ServerToAgent},
     offers::history::OfferTrigger,
+    reports::Continuity,
     time::Now,
 };
 
@@ -143,7 +144,10 @@ impl Session {
         let next = self.dequeue(QueuePriority::Normal, trigger);
         match next.or_else(|| is_idle.then(|| self.dequeue(QueuePriority::Last, trigger))?) {
             Some(OneTimeMessage::Custom(message)) => added.custom_message = Some(message),
-            Some(OneTimeMessage::Restart) => added = self.restart_command().unwrap_or(added),
+            Some(OneTimeMessage::Restart) => {
+                self.continuity = Continuity::Broken;
+                added = self.restart_command().unwrap_or(added);
+            }
             Some(OneTimeMessage::NewUid | OneTimeMessage::CertificateRefusal(_)) | None => {}
         }
         self.free_empty_queue();

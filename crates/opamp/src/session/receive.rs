@@ -17,6 +17,7 @@ use crate::{
     inbound::Inbound,
     messages::{AgentToServer, AgentToServerFlags},
     offers::{CertificateRequests, OfferKind, PerKind},
+    reports::Continuity,
     time::Now,
     violation::Violation,
 };
@@ -241,13 +242,20 @@ impl Session {
 
     /// Records that the previous reply has arrived. Over HTTP, a restarted counter begins a new session (AMB-24).
     fn confirm_offers(&mut self, order: SequenceOrder, from: Channel, effects: &mut Effects) {
+        if from == Channel::Http && order == SequenceOrder::GapForward {
+            self.polls_elsewhere = true;
+            // If the agent reports another configuration now, it need not have refused this server's.
+            if let Some(history) = &mut self.offers[OfferKind::RemoteConfig] {
+                history.forget_result();
+            }
+        }
         for kind in OfferKind::ALL {
             let Some(history) = &mut self.offers[kind] else { continue };
             if history.confirm_delivery(kind.rules()) {
                 effects.mark(Changed::Configuration);
             }
             if from == Channel::Http && order == SequenceOrder::GapBack {
-                history.begin_session();
+                history.begin_session(kind.rules());
             }
         }
     }
@@ -259,8 +267,13 @@ impl Session {
         // A new instance UID was for the sender on the previous channel.
         self.cancel(|message| *message == OneTimeMessage::NewUid);
         self.is_known = true;
+        self.continuity = Continuity::Broken;
         self.announced_requests = None;
-        self.offers.0.iter_mut().flatten().for_each(|history| history.begin_session());
+        for kind in OfferKind::ALL {
+            if let Some(history) = &mut self.offers[kind] {
+                history.begin_session(kind.rules());
+            }
+        }
         self.full_state_request.reconnected();
         if let Some(request) = &mut self.components_request {
             request.reconnected();

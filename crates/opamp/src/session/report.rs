@@ -12,9 +12,11 @@ use super::{
 };
 use crate::{
     capabilities::CapabilitySet,
-    messages::{AgentCapabilities as Capability, AgentToServer, AvailableComponents, ComponentHealth},
-    offers::{OfferKind, history::OfferDelivery, status::HASH_LIMIT},
-    reports::{self, ComponentsSummary, EffectiveConfigText},
+    messages::{
+        AgentCapabilities as Capability, AgentToServer, AvailableComponents, ComponentHealth, RemoteConfigStatus,
+    },
+    offers::{OfferKind, OfferState, history::OfferDelivery, status::HASH_LIMIT},
+    reports::{self, ComponentsSummary, Continuity, EffectiveConfigText},
     text::shorten,
     time::Now,
 };
@@ -37,6 +39,14 @@ impl Session {
         if message.capabilities != 0 && set(&mut self.record.capabilities, capabilities, Changed::Details, effects) {
             self.announced_requests = None;
         }
+        if order == SequenceOrder::First && message.sequence_num > 1 {
+            self.has_missed_first_message = true;
+        }
+        if order == SequenceOrder::GapBack {
+            self.continuity = Continuity::Broken;
+        }
+        self.fill_in_missing_status(&mut message, order);
+        self.follow_age_of_effective_config(&message, effects);
         self.apply_offer_statuses(&mut message, now, effects);
         self.update_full_state_request(&mut message, order, now);
         self.apply_components(message.available_components.as_ref(), effects);
@@ -44,19 +54,23 @@ impl Session {
         let has_new_attributes =
             attributes.is_some() && set(&mut self.record.description, attributes, Changed::Details, effects);
         self.apply_collectors(&message, now, effects);
-        let record = &mut self.record;
-        if let Some(health) = reported_health(&message, record.capabilities) {
-            let changed = match (record.health.as_ref().is_none_or(|previous| previous.healthy), health.healthy) {
-                (true, false) => Changed::Failure,
-                (false, true) => Changed::Connection,
-                (true, true) | (false, false) => Changed::Details,
-            };
-            set(&mut record.health, Some(Box::new(reports::health(health))), changed, effects);
+        if let Some(health) = reported_health(&message, self.record.capabilities) {
+            self.apply_health(health, effects);
         }
         if let Some(config) = message.effective_config {
             let text = EffectiveConfigText { files: config.config_map.unwrap_or_default().config_map };
-            set(&mut record.effective_config, Some(reports::summarise(&text).into()), Changed::Configuration, effects);
+            let summary = reports::summarise(&text);
+            if self.record.effective_config.as_ref().is_none_or(|previous| previous.hash != summary.hash) {
+                self.record.effective_config = Some(summary.into());
+                effects.mark(Changed::Configuration);
+            }
             effects.effective_config = Some(text);
+        }
+        let record = &mut self.record;
+        if let Some((effective, report)) =
+            record.effective_config.as_mut().zip(record.offers[OfferKind::RemoteConfig].report.as_ref())
+        {
+            effective.is_echo |= report.hash == effective.hash;
         }
         if let Some(custom) = &message.custom_capabilities {
             let names = custom.capabilities.iter().take(CUSTOM_LIMIT).map(|name| shorten(name, CUSTOM_LENGTH_LIMIT));
@@ -65,7 +79,57 @@ impl Session {
         has_new_attributes
     }
 
+    /// Call it before the message changes the record.
+    fn follow_age_of_effective_config(&mut self, message: &AgentToServer, effects: &mut Effects) {
+        let Some(effective) = &mut self.record.effective_config else { return };
+        if message.effective_config.is_some() {
+            set(&mut effective.is_outdated, false, Changed::Configuration, effects);
+            return;
+        }
+        let previous = self.record.offers[OfferKind::RemoteConfig].report.as_ref();
+        if let Some(status) = &message.remote_config_status {
+            effective.is_outdated |= previous.is_none_or(|previous| previous.hash != status.last_remote_config_hash);
+        }
+    }
+
+    fn apply_health(&mut self, report: &ComponentHealth, effects: &mut Effects) {
+        let mut health = reports::health(report);
+        if self.is_otel_bridge() {
+            health = health.with_components();
+        }
+        if let Some(previous) = &self.record.health {
+            health = health.after(previous, report, self.continuity);
+        }
+        if report.start_time_unix_nano != 0 {
+            self.continuity = Continuity::Unbroken;
+        }
+        let changed = match (self.record.health.as_ref().is_none_or(|previous| previous.healthy), health.healthy) {
+            (true, false) => Changed::Failure,
+            (false, true) => Changed::Connection,
+            (true, true) | (false, false) => Changed::Details,
+        };
+        set(&mut self.record.health, Some(Box::new(health)), changed, effects);
+    }
+
+    /// A full report without the status of a configuration means that the agent has none. Otherwise the record would
+    /// keep the status of the agent's previous process.
+    fn fill_in_missing_status(&self, message: &mut AgentToServer, order: SequenceOrder) {
+        if message.remote_config_status.is_some() || message.agent_description.is_none() {
+            return;
+        }
+        let has_reported = self.record.offers[OfferKind::RemoteConfig].report.is_some();
+        let history = self.offers[OfferKind::RemoteConfig].as_ref();
+        if !has_reported && history.is_none_or(|history| history.restored_hash.is_none()) {
+            return;
+        }
+        let is_new_process = order != SequenceOrder::Next && message.sequence_num <= 1;
+        if is_new_process || self.full_state_request.retry_at().is_some() {
+            message.remote_config_status = Some(RemoteConfigStatus::default());
+        }
+    }
+
     fn apply_offer_statuses(&mut self, message: &mut AgentToServer, now: Now, effects: &mut Effects) {
+        let has_health = message.health.is_some();
         if self.record.details.update(message, self.record.capabilities) {
             effects.mark(Changed::Configuration);
         }
@@ -74,7 +138,13 @@ impl Session {
             let status = &mut self.record.offers[kind];
             let next = status.updated(reported, now.wall);
             let has_failed = next.failed.is_some() && next.failed != status.failed;
-            set(status, next, if has_failed { Changed::Failure } else { Changed::Configuration }, effects);
+            let is_done = next.report.as_ref().is_some_and(|report| report.state == OfferState::Applied);
+            let has_changed =
+                set(status, next, if has_failed { Changed::Failure } else { Changed::Configuration }, effects);
+            // A restart to apply an offer is over when the agent reports the result.
+            if has_changed && (!is_done || has_health) {
+                self.continuity = Continuity::Broken;
+            }
             if let (Some(history), Some(report)) = (&mut self.offers[kind], &status.report) {
                 history.reported(report);
             }
@@ -131,9 +201,14 @@ impl Session {
     }
 
     fn lacks_components(&self) -> bool {
-        let summary = self.record.available_components.as_ref();
-        summary.is_some_and(|summary| !summary.hash.is_empty() && summary.names.is_none())
-            && self.record.capabilities.has(Capability::ReportsAvailableComponents)
+        if !self.record.capabilities.has(Capability::ReportsAvailableComponents) {
+            return false;
+        }
+        match &self.record.available_components {
+            Some(summary) => !summary.hash.is_empty() && summary.names.is_none(),
+            // Agents send the hash in their first message, and not again under a new instance UID or to another server.
+            None => self.has_missed_first_message,
+        }
     }
 
     /// Returns whether the agent will probably report its components soon. This ends if the agent ignores the request.

@@ -2,7 +2,7 @@ use jiff::ToSpan as _;
 use opamp::{
     capabilities::CapabilitySet,
     offers::{FailedOffer, OfferHash, OfferKind, OfferReport, OfferState, OfferStatus, PerKind},
-    reports::{ComponentsSummary, EffectiveConfigSummary, UnhealthyComponent},
+    reports::{ComponentsSummary, EffectiveConfigSummary, UnhealthyComponent, Words},
     session::SessionEnd,
 };
 use opamp_operator_api::{
@@ -70,7 +70,17 @@ fn fully_reported() -> AgentView {
                 failed: Some(Box::new(failed)),
             },
         ),
-        effective_config: Some(EffectiveConfigSummary { hash: [7; 32], size: 5_120, roles: None }.into()),
+        effective_config: Some(
+            EffectiveConfigSummary {
+                hash: [7; 32],
+                size: 5_120,
+                roles: None,
+                is_echo: false,
+                is_outdated: false,
+                words: Words::default(),
+            }
+            .into(),
+        ),
         available_components: Some(ComponentsSummary { hash: vec![9; 32], count: Some(87), names: None }.into()),
         custom_capabilities: (0..40).map(|number| format!("io.example.capability-{number}")).collect(),
         ..view.record
@@ -316,7 +326,16 @@ fn effective_config_secret_ref_stays_until_configuration_or_fleet_changes() {
     let before = rendered(&view, &AgentStatus::default());
     let kept = Some("opamp-effective-1".to_owned());
     assert_eq!(named(&before), (kept.clone(), None));
-    let summary = |hash| Some(EffectiveConfigSummary { hash: [hash; 32], size: 5_120, roles: None });
+    let summary = |hash| {
+        Some(EffectiveConfigSummary {
+            hash: [hash; 32],
+            size: 5_120,
+            roles: None,
+            is_echo: false,
+            is_outdated: false,
+            words: Words::default(),
+        })
+    };
     let fleet =
         |name: &str| AssignmentView::Matched(FleetView { name: name.into(), offer: FleetOfferView::NoRevision });
     let unknown = EffectiveConfigTextView::Unknown;

@@ -86,7 +86,7 @@ fn match_again(
         client: EnrollingClient::recorded(&identity),
         attributes: attributes.as_ref(),
         namespace: Some(namespace),
-        received: Received::Unknown,
+        received: Received::Nothing,
     };
     let is_matched = is_true(&status.conditions, ConditionType::Matched);
     // The Secret with the effective configuration is deleted together with the previous fleet.

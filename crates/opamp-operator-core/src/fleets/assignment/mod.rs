@@ -2,7 +2,11 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
-use opamp::{InstanceUid, offers::Offer, reports::Attributes};
+use opamp::{
+    InstanceUid,
+    offers::{Offer, OfferHash},
+    reports::Attributes,
+};
 use opamp_operator_api::reasons::AgentReason;
 
 use super::{
@@ -40,12 +44,17 @@ pub enum Contact {
 pub enum Received<'a> {
     /// It has no configuration.
     Nothing,
-    /// It was assigned the revision with this short hash, but may not have fetched it.
+    /// It was assigned the revision with this short hash, but this replica has not sent its files.
     Assigned(&'a str),
-    /// It has answered the offers of the revision with this short hash.
-    Answered(&'a str),
-    /// It may have any revision.
-    Unknown,
+    /// It was sent the revision with this short hash, or has answered its offers.
+    Delivered(&'a str),
+    /// It comes from another replica, and may have any revision.
+    Unknown {
+        /// The short hash of the revision in its Agent object, which may be out of date.
+        recorded: Option<&'a str>,
+        /// The hash of the configuration that it reports.
+        config: OfferHash,
+    },
 }
 
 /// The properties of an agent that determine its fleet and offer.
@@ -59,7 +68,7 @@ pub struct AssignmentInput<'a> {
     pub attributes: Option<&'a Attributes>,
     /// The namespace of the agent's Agent object, if it exists.
     pub namespace: Option<&'a str>,
-    /// What the agent has. It matters only at a replica that is cut off.
+    /// What the agent has. It matters only if the rollout is stopped, or the replica is cut off.
     pub received: Received<'a>,
 }
 
@@ -94,7 +103,8 @@ pub enum AssignmentOutcome {
     /// The fleet has no revision for the agent yet.
     NoRevision,
     /// This replica has not read the fleet's revision yet, has not rendered it, or is cut off. The offer is unknown
-    /// until then.
+    /// until then. This is also the outcome if the files of a stopped update show that an agent with
+    /// [`Received::Unknown`] does not have it; the caller then asks again with [`Received::Nothing`].
     NotLoaded,
     /// The offer of the agent's revision. It is empty if the revision has no files for the agent.
     Offered {
@@ -247,7 +257,7 @@ impl FleetSnapshot {
     pub fn revision_for(&self, input: &AssignmentInput<'_>) -> Option<&Arc<LoadedRevision>> {
         let (fleet, attributes) = self.select(input).ok()?;
         let Offering::Revisions(revisions) = &fleet.offering else { return None };
-        self.revision_of(revisions, fleet, input, attributes).ok()
+        Some(self.revision_of(revisions, input, attributes).ok()?.revision)
     }
 
     fn outcome(
@@ -262,12 +272,18 @@ impl FleetSnapshot {
             Offering::NotLoaded => return AssignmentOutcome::NotLoaded,
             Offering::Revisions(revisions) => revisions,
         };
-        let loaded = match self.revision_of(revisions, fleet, input, attributes) {
-            Ok(loaded) => loaded,
+        if self.may_lose_to_restored_fleet(fleet, input, attributes) {
+            return AssignmentOutcome::NotLoaded;
+        }
+        let Choice { revision: loaded, only_if_config_is } = match self.revision_of(revisions, input, attributes) {
+            Ok(choice) => choice,
             Err(NoOffer::NoRevision) => return AssignmentOutcome::NoRevision,
             Err(NoOffer::Undecided) => return AssignmentOutcome::NotLoaded,
         };
         let Some(files) = files(loaded, attributes) else { return AssignmentOutcome::NotLoaded };
+        if only_if_config_is.is_some() && only_if_config_is != files.offer_hash() {
+            return AssignmentOutcome::NotLoaded;
+        }
         let (revision, rollout_epoch) = (loaded.hash(), revisions.rollout_epoch);
         let connection = loaded.settings().map(|settings| MemberConnectionSettings {
             settings: Arc::clone(settings),
@@ -301,30 +317,67 @@ impl FleetSnapshot {
         }
     }
 
-    fn revision_of<'r>(
+    /// Returns whether another fleet selects the agent, and may turn out to be the older one. After a restore, the
+    /// agents of that fleet must not get the files of a catch-all fleet in the meantime.
+    fn may_lose_to_restored_fleet(
         &self,
-        revisions: &'r Revisions,
         fleet: &FleetEntry,
         input: &AssignmentInput<'_>,
         attributes: &Attributes,
-    ) -> Result<&'r Arc<LoadedRevision>, NoOffer> {
-        let chosen = revisions.for_agent(&input.uid, |key| attributes.get(key), &fleet.uid, |it| it.hash().short());
+    ) -> bool {
+        let mut rivals = self.fleets.iter().filter(|other| !other.is_age_known && other.name != fleet.name);
+        rivals.any(|other| {
+            other.namespace == fleet.namespace
+                && other.priority == fleet.priority
+                && other.admits(input.client, &self.policy)
+                && other.selects(attributes)
+        })
+    }
+
+    /// Chooses between the current revision and the update. The first rule that applies decides.
+    fn revision_of<'r>(
+        &self,
+        revisions: &'r Revisions,
+        input: &AssignmentInput<'_>,
+        attributes: &Attributes,
+    ) -> Result<Choice<'r>, NoOffer> {
+        let choose = |revision| Ok(Choice { revision, only_if_config_is: None });
+        let chosen = revisions.for_agent(&input.uid, |key| attributes.get(key), |it| it.hash().short());
         let chosen = chosen.ok_or(NoOffer::NoRevision)?;
-        let is_current = revisions.current.as_ref().is_some_and(|current| current.hash() == chosen.hash());
-        if is_current || self.contact == Contact::Connected {
-            return Ok(chosen);
+        let is_cut_off = self.contact == Contact::CutOff;
+        let may_spread = !is_cut_off && !revisions.is_stopped();
+        if may_spread || revisions.current.as_ref() == Some(chosen) {
+            return choose(chosen);
         }
+
         let update = chosen.hash().short();
         match input.received {
-            Received::Answered(hash) if hash == update => Ok(chosen),
+            Received::Delivered(hash) if hash == update => choose(chosen),
             // The agent may run the update. It must neither get it now nor lose it.
-            Received::Assigned(hash) if hash == update => Err(NoOffer::Undecided),
-            Received::Unknown => Err(NoOffer::Undecided),
-            Received::Nothing | Received::Assigned(_) | Received::Answered(_) => {
-                revisions.current.as_ref().ok_or(NoOffer::NoRevision)
+            Received::Assigned(hash) if hash == update && is_cut_off => Err(NoOffer::Undecided),
+            Received::Unknown { .. } if is_cut_off => Err(NoOffer::Undecided),
+            Received::Unknown { recorded, .. } if recorded == Some(&update) => choose(chosen),
+            // A stop can last for weeks, so the agent needs an answer.
+            Received::Unknown { config, .. } if changes_only_files(revisions.current.as_deref(), chosen) => {
+                Ok(Choice { revision: chosen, only_if_config_is: Some(config) })
+            }
+            Received::Nothing | Received::Assigned(_) | Received::Delivered(_) | Received::Unknown { .. } => {
+                choose(revisions.current.as_ref().ok_or(NoOffer::NoRevision)?)
             }
         }
     }
+}
+
+/// Returns whether an agent that has the files of the update gets nothing new with the rest of it.
+fn changes_only_files(current: Option<&LoadedRevision>, update: &LoadedRevision) -> bool {
+    *update.without_files() == current.map(|current| current.without_files().clone()).unwrap_or_default()
+}
+
+/// The revision for an agent.
+struct Choice<'a> {
+    revision: &'a Arc<LoadedRevision>,
+    /// If present, the agent gets the revision only if its files have this hash.
+    only_if_config_is: Option<OfferHash>,
 }
 
 /// Why a member gets no revision.

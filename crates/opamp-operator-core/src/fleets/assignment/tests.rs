@@ -229,7 +229,7 @@ proptest! {
         let uid = InstanceUid::from_wire(&uid).unwrap();
         let at = |threshold| {
             let revisions = Revisions { current: Some(current.clone()), update: Some(update.clone()), threshold, rollout_epoch: 1, attempt: None };
-            revisions.for_agent(&uid, |_| None, "fleet", |it| it.hash().short()).map(|revision| revision.hash())
+            revisions.for_agent(&uid, |_| None, |it| it.hash().short()).map(|revision| revision.hash())
         };
         let (low, high) = (Threshold::Below(low.min(high)), Threshold::Below(low.max(high)));
         prop_assert!(at(low) != Some(update.hash()) || at(high) == Some(update.hash()));

@@ -75,7 +75,7 @@ mod tests {
         let reference = SourceReference::secret("large", "header");
         let values = [(reference.clone(), Credential::new("a".repeat(1 << 20).into(), None))];
         let credentials = Credentials::new("uid", &values.into());
-        let headers = [RevisionHeader { name: "A".into(), value: HeaderValue::Reference(reference) }];
+        let headers = [RevisionHeader { name: "A".into(), value: HeaderValue::Reference(reference), copy: None }];
         let package = |number: usize| {
             let artifact =
                 json!({"selector": {}, "url": "https://a", "sha256": "", "signature": "", "headers": headers});

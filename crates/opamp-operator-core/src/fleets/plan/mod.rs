@@ -20,20 +20,22 @@ use serde_json::json;
 
 use super::{
     credentials::{CredentialsPlan, CredentialsSecretChange},
+    history_secret::StoredHistory,
     warnings::warnings,
 };
 use crate::{
     agent_facts::{AgentFacts, Coverage, News},
-    fleets::{Policy, counters::UnchangedOffers},
+    fleets::{LoadedRevision, Policy, counters::UnchangedOffers, fleet::RevisionReferences},
     revisions::{
         compile::{CompilationResult, FleetFault},
-        revision_secret::revision_secret_name,
+        revision_secret::{PackedRevision, revision_secret_name},
     },
     rollout::{
         affected_agents::AffectedAgent,
         history::short,
+        message::{hold_message, message, waiting_secrets_message},
         planner::{RolloutInputs, RolloutPlan, advance},
-        readiness,
+        shared_edit::Hold,
     },
     status_update::{StatusUpdate, transition},
 };
@@ -47,6 +49,18 @@ pub struct ObservedFleetState<'a> {
     pub commit: Option<&'a str>,
     /// The plan for the credentials that the members are offered.
     pub credentials: &'a CredentialsPlan,
+    /// The Secret with the history of the fleet.
+    pub history: &'a StoredHistory,
+    /// The revisions in the fleet's status that this replica has loaded.
+    pub loaded: &'a [Arc<LoadedRevision>],
+    /// The Secrets whose values differ from those in a revision, by its short hash.
+    pub rotated_secrets: &'a BTreeMap<String, BTreeSet<String>>,
+    /// The current revision with these values, if a user has asked for it.
+    pub rotated: Option<&'a CompilationResult>,
+    /// Why the first step must wait for other fleets, if it must.
+    pub hold: Option<&'a Hold>,
+    /// The number of other fleets in the namespace.
+    pub other_fleets: usize,
     /// The `resourceVersion` of each existing Secret with a revision of the fleet, by name.
     pub stored: &'a BTreeMap<String, String>,
     /// The members, ordered by UID.
@@ -73,15 +87,23 @@ pub struct AgentFleetPlan {
     /// The change of the Secret with credentials. The Secret must contain a value before anything refers to it. A
     /// deletion comes last.
     pub credentials: CredentialsSecretChange,
-    /// The Secret of the revision. It must exist before the status names it.
-    pub create: Option<Secret>,
+    /// The Secrets of revisions. They must exist before the status names them.
+    pub create: Vec<Secret>,
     /// The change of the status.
     pub status: Option<StatusUpdate>,
+    /// The Secret with the history in that status.
+    pub history: Option<Secret>,
     /// The name and `resourceVersion` of each Secret with a revision that the status no longer names.
     pub obsolete: Vec<(String, String)>,
 }
 
 impl AgentFleetPlan {
+    /// Returns whether the plan gives an update to its first agents.
+    #[must_use]
+    pub fn begins_first_step(&self) -> bool {
+        self.status.as_ref().is_some_and(|update| update.patch["rollout"]["step"] == 1)
+    }
+
     /// Returns whether the plan takes an update away from agents. Such a write must not wait.
     #[must_use]
     pub fn rolls_back(&self) -> bool {
@@ -102,36 +124,41 @@ pub fn plan(
     }
     let previous = fleet.status.clone().unwrap_or_default();
     let wanted = wanted_revision(fleet, &previous, observed);
+    let rotated = observed.rotated.and_then(|result| result.as_ref().ok());
+    let rotated_hash = rotated.map(|compiled| compiled.revision.hash().to_string());
     let inputs = RolloutInputs {
         wanted: wanted.as_deref().ok(),
         commit: observed.commit,
+        rotated: rotated_hash.as_deref(),
+        has_present_values: previous.current_revision.as_ref().is_some_and(|it| has_present_values(it, observed)),
+        hold: observed.hold,
+        other_fleets: observed.other_fleets,
         members: observed.members,
         affected: observed.affected,
         unchanged: observed.unchanged,
         news: observed.news,
-        is_current_lost: is_current_lost(fleet, &previous, observed),
+        is_current_lost: previous.current_revision.as_ref().is_some_and(|current| is_lost(fleet, current, observed)),
         leading_since: observed.leading_since,
     };
     let RolloutPlan { mut status, reason, mut events, deadline } = advance(fleet, inputs, now);
 
-    let mut create = None;
+    let offered = RevisionReferences::new(&fleet.spec, Some(&status));
+    let create = offered.distinct().filter_map(|hash| missing_secret(fleet, hash, observed)).collect();
     if let Ok(compiled) = observed.inputs
-        && let Some(update) = &status.update_revision
-        && is_compiled(update, observed)
+        && status.update_revision == Some(compiled.revision.hash().short())
     {
-        // The revision is new, a user has deleted its Secret, or the content of the Secret is not checked yet.
-        if !is_stored(fleet, update, observed) {
-            create = Some(compiled.revision.to_secret(fleet));
-        }
         status.warnings = warnings(fleet, compiled);
     }
-
+    if status.first_created_at.is_none() {
+        status.first_created_at = fleet.creation_timestamp();
+    }
+    status.waiting_secrets = waiting_secrets(&status, reason, observed);
     if let Some(agents) = &mut status.agents {
         agents.without_object = Some(members_without_object(&previous, observed)).filter(|count| *count > 0);
     }
     status.observed_generation = fleet.metadata.generation.unwrap_or_default();
     let invalid = wanted.err().unwrap_or_default();
-    let reasons = reasons(fleet, observed, &status, invalid, reason);
+    let reasons = with_waiting_secrets(reasons(fleet, observed, &status, invalid, reason), fleet, &status);
     let findings = readiness_conditions(&with_annotations(reasons, fleet, now));
     if let Some(event) = transition(&previous.conditions, &findings) {
         events.push(event);
@@ -148,6 +175,7 @@ pub fn plan(
         credentials,
         create,
         status: StatusUpdate::between(&previous, &status, events),
+        history: observed.history.update(fleet, &status),
         obsolete: obsolete(fleet, &status, observed.stored),
     };
     (plan, deadline)
@@ -164,7 +192,7 @@ pub fn plan_rollback(fleet: &AgentFleet, inputs: RolloutInputs<'_>, now: Timesta
     if let Some((agents, counted)) = status.agents.as_mut().zip(previous.agents.as_ref()) {
         agents.without_object = counted.without_object;
     }
-    let message = with_warnings(readiness::message(reason, fleet, &status), &status.warnings);
+    let message = with_warnings(message(reason, fleet, &status), &status.warnings);
     let findings = readiness_conditions(&with_annotations(vec![(reason, message)], fleet, now));
     events.extend(transition(&previous.conditions, &findings));
     // The status does not describe a newer spec yet.
@@ -183,14 +211,57 @@ fn members_without_object(previous: &AgentFleetStatus, observed: &ObservedFleetS
     }
 }
 
-/// Returns whether no replica can load the current revision any more.
-fn is_current_lost(fleet: &AgentFleet, status: &AgentFleetStatus, observed: &ObservedFleetState<'_>) -> bool {
-    let Some(current) = &status.current_revision else { return false };
-    // The affected agents are known only after the leader has loaded the revisions.
-    if observed.affected.is_some() {
+/// Returns whether a revision is loaded, and none of the Secrets that it has copied has a new value.
+fn has_present_values(hash: &str, observed: &ObservedFleetState<'_>) -> bool {
+    loaded(hash, observed).is_some() && !observed.rotated_secrets.contains_key(hash)
+}
+
+/// Returns the names for `status.waitingSecrets`.
+fn waiting_secrets(status: &AgentFleetStatus, reason: FleetReason, observed: &ObservedFleetState<'_>) -> Vec<String> {
+    /// The schema has the same limit.
+    const MAX_NAMES: usize = 8;
+    let is_progressing = status.rollout.as_ref().is_some_and(|rollout| rollout.phase == RolloutPhase::Progressing);
+    let waits_for_user = matches!(reason, FleetReason::Paused | FleetReason::FailedInOtherFleets);
+    let is_update_outdated =
+        status.update_revision.as_ref().is_some_and(|it| observed.rotated_secrets.contains_key(it));
+    let brings_new_values = is_progressing && !waits_for_user && !is_update_outdated;
+    if brings_new_values {
+        return Vec::new();
+    }
+    let names = status.current_revision.as_ref().and_then(|current| observed.rotated_secrets.get(current));
+    names.into_iter().flatten().take(MAX_NAMES).cloned().collect()
+}
+
+/// Returns the Secret of a revision if it is new, if a user has deleted it, or if its content is not checked yet.
+fn missing_secret(fleet: &AgentFleet, hash: &str, observed: &ObservedFleetState<'_>) -> Option<Secret> {
+    if is_stored(fleet, hash, observed) || has_storage_failed(observed) {
+        return None;
+    }
+    if let Some(packed) = packed(hash, observed) {
+        return Some(packed.to_secret(fleet));
+    }
+    let loaded = loaded(hash, observed)?;
+    let packed = loaded.to_revision().pack().ok()?;
+    // A newer version of the operator may have stored fields that this one has dropped.
+    (packed.hash() == loaded.hash()).then(|| packed.to_secret(fleet))
+}
+
+/// Returns whether the Secret of a revision is gone, and the leader cannot create it again.
+fn is_lost(fleet: &AgentFleet, hash: &str, observed: &ObservedFleetState<'_>) -> bool {
+    if is_stored(fleet, hash, observed) || has_storage_failed(observed) {
         return false;
     }
-    !is_compiled(current, observed) && !is_stored(fleet, current, observed)
+    packed(hash, observed).is_none() && loaded(hash, observed).is_none()
+}
+
+/// Returns the revision with this short hash, if the inputs or a rotation result in it.
+fn packed<'a>(hash: &str, observed: &ObservedFleetState<'a>) -> Option<&'a PackedRevision> {
+    let results = observed.inputs.iter().chain(observed.rotated.into_iter().flatten());
+    results.map(|compiled| &compiled.revision).find(|revision| revision.hash().short() == hash)
+}
+
+fn loaded<'a>(hash: &str, observed: &ObservedFleetState<'a>) -> Option<&'a Arc<LoadedRevision>> {
+    observed.loaded.iter().find(|loaded| loaded.hash().short() == hash)
 }
 
 /// Returns whether the Secret of this revision exists.
@@ -235,7 +306,7 @@ fn pinned_revision(
     observed: &ObservedFleetState<'_>,
 ) -> Result<String, Vec<FleetFault>> {
     if let Some(record) = status.revisions.iter().find(|record| short(&record.hash) == pin)
-        && is_stored(fleet, pin, observed)
+        && !is_lost(fleet, pin, observed)
     {
         return Ok(record.hash.clone());
     }
@@ -245,7 +316,7 @@ fn pinned_revision(
 
 /// Returns the name of the Secret that contains a revision of this fleet. `hash` is the full hash or its short form.
 fn secret_of(fleet: &AgentFleet, hash: &str) -> String {
-    revision_secret_name(fleet.metadata.uid.as_deref().unwrap_or_default(), short(hash))
+    revision_secret_name(&fleet.name_any(), short(hash))
 }
 
 /// Returns the Secrets that the status does not name. If the status names no revision, returns none: a user may have
@@ -271,7 +342,10 @@ fn reasons(
 ) -> Vec<FleetFault> {
     let has_valid_revision = invalid.is_empty();
     let has_rollout_failed = rollout.readiness() == ResourceReadiness::Stalled;
-    let mut rollout_message = readiness::message(rollout, fleet, status);
+    let mut rollout_message = match observed.hold {
+        Some(hold) if hold.reason() == rollout => hold_message(hold, fleet, status),
+        Some(_) | None => message(rollout, fleet, status),
+    };
     if rollout == FleetReason::AgentsUnknown && !observed.news.silent_replicas.is_empty() {
         rollout_message =
             format!("no news from replica {}: {rollout_message}", observed.news.silent_replicas.join(", "));
@@ -284,6 +358,15 @@ fn reasons(
     {
         *message = format!("{message}; revision {revision} is still offered");
     }
+    let offered = RevisionReferences::new(&fleet.spec, Some(status));
+    if let Some(lost) = offered.distinct().find(|hash| is_lost(fleet, hash, observed)) {
+        let secret = secret_of(fleet, lost);
+        let message = format!(
+            "Secret {secret} with revision {lost} was deleted, so new members may get nothing; restore it from a \
+             backup, or roll out another revision"
+        );
+        reasons.push((FleetReason::RevisionLost, message));
+    }
     if has_rollout_failed {
         reasons.push((rollout, rollout_message.clone()));
     }
@@ -295,16 +378,34 @@ fn reasons(
     reasons
 }
 
-/// Adds a freeze and an invalid command to the most important message.
+/// Adds the Secrets that wait to the most important message. They alone keep a fleet from being ready.
+fn with_waiting_secrets(
+    mut reasons: Vec<FleetFault>,
+    fleet: &AgentFleet,
+    status: &AgentFleetStatus,
+) -> Vec<FleetFault> {
+    let Some(waiting) = waiting_secrets_message(fleet, status) else { return reasons };
+    match reasons.first_mut() {
+        Some((reason, message)) if reason.readiness() != ResourceReadiness::Ready => {
+            *message = format!("{message}. {waiting}");
+        }
+        Some(_) | None => reasons.insert(0, (FleetReason::SecretWaiting, waiting)),
+    }
+    reasons
+}
+
+/// Adds a freeze and an invalid command to the most important message. The cause of a fault stays at its start.
 fn with_annotations(mut reasons: Vec<FleetFault>, fleet: &AgentFleet, now: Timestamp) -> Vec<FleetFault> {
-    let Some((_, message)) = reasons.first_mut() else { return reasons };
-    if let Some(freeze) = Freeze::of(fleet, now) {
-        *message = format!("{freeze}; {message}");
+    let Some((reason, message)) = reasons.first_mut() else { return reasons };
+    match Freeze::of(fleet, now) {
+        Some(freeze) if *reason == FleetReason::Frozen => *message = format!("{freeze}; {message}"),
+        Some(freeze) => *message = format!("{message} ({freeze})"),
+        None => {}
     }
     if let Some(command) = fleet.annotations().get(ROLLOUT_ANNOTATION)
         && let Err(error) = command.parse::<RolloutCommand>()
     {
-        *message = format!("{error}; {message}");
+        *message = format!("{message} ({error})");
     }
     reasons
 }
@@ -312,6 +413,9 @@ fn with_annotations(mut reasons: Vec<FleetFault>, fleet: &AgentFleet, now: Times
 /// Returns the faults that do not prevent a rollout.
 fn other_faults(fleet: &AgentFleet, observed: &ObservedFleetState<'_>) -> Vec<FleetFault> {
     let mut reasons = Vec::new();
+    if let Some(Err(faults)) = observed.rotated {
+        reasons.extend_from_slice(faults);
+    }
     if let Some(why) = &observed.credentials.not_ready {
         reasons.push((FleetReason::ConnectionSettingsNotReady, why.clone()));
     }

@@ -10,17 +10,19 @@ use super::*;
 use crate::{
     agent_facts::{Coverage, News},
     fixtures::{facts, member, with},
+    fleets::history_secret::{FleetHistory, HISTORY_KEY},
     revisions::{
         compile::{NamedInputs, compile},
         references::ResolvedReferences,
-        revision::SecretContent,
+        revision::{Revision, SecretContent},
         validation::collector_config::Warning,
     },
     rollout::order::Bucket,
 };
 
 const NOON: Timestamp = Timestamp::constant(1_800_000_000, 0);
-const STARTED: [&str; 2] = ["RevisionCreated", "StepReached"];
+const STARTED: [&str; 1] = ["RevisionCreated"];
+const STARTED_WITH_MEMBERS: [&str; 2] = ["RevisionCreated", "StepReached"];
 const LATER: Timestamp = Timestamp::constant(1_800_000_600, 0);
 
 /// Returns the compiled inputs of a fleet that has one file with this body.
@@ -29,7 +31,7 @@ fn offering(body: &str) -> CompilationResult {
     let remote_configs = BTreeMap::from([("base".to_owned(), Arc::new(RemoteConfig::new("base", spec)))]);
     let spec = serde_json::from_value(json!({"selector": {}, "remoteConfigs": [{"name": "base"}]})).expect("a spec");
     let named = NamedInputs { remote_configs, ..NamedInputs::default() };
-    compile(&spec, &named, &ResolvedReferences::new(), SecretContent::Offered)
+    compile(&spec, &named, &ResolvedReferences::new(), None, SecretContent::Offered)
 }
 
 fn faulty() -> CompilationResult {
@@ -40,6 +42,9 @@ fn faulty() -> CompilationResult {
 struct World {
     fleet: AgentFleet,
     stored: BTreeMap<String, String>,
+    history: StoredHistory,
+    loaded: Vec<Arc<LoadedRevision>>,
+    rotated_secrets: BTreeMap<String, BTreeSet<String>>,
     credentials: CredentialsPlan,
     members: Vec<Arc<AgentFacts>>,
     without_object: usize,
@@ -57,7 +62,7 @@ impl World {
         fleet.metadata.uid = Some("0c1d2e3f-0000-0000-0000-000000000000".into());
         fleet.metadata.generation = Some(1);
         // The fleet is not new, so it does not wait for agents to join.
-        let rollout = json!({"phase": "Completed", "epoch": 1, "threshold": "All"});
+        let rollout = json!({"phase": "Completed", "internal": {"epoch": 1, "threshold": "All"}});
         fleet.status =
             Some(serde_json::from_value(json!({"observedGeneration": -1, "rollout": rollout})).expect("a status"));
         let policy = Policy {
@@ -68,6 +73,9 @@ impl World {
         Self {
             fleet,
             stored: BTreeMap::new(),
+            history: StoredHistory::Missing,
+            loaded: Vec::new(),
+            rotated_secrets: BTreeMap::new(),
             credentials: CredentialsPlan::default(),
             members: Vec::new(),
             without_object: 0,
@@ -80,7 +88,7 @@ impl World {
     fn plan(&self, result: &CompilationResult, now: Timestamp) -> AgentFleetPlan {
         let affected = |agent: &Arc<AgentFacts>| AffectedAgent {
             agent: Arc::clone(agent),
-            bucket: Bucket::of(&agent.uid, "", ""),
+            bucket: Bucket::of(&agent.uid, ""),
             gets_settings: false,
             error: None,
         };
@@ -89,6 +97,12 @@ impl World {
             inputs: result,
             commit: None,
             credentials: &self.credentials,
+            history: &self.history,
+            loaded: &self.loaded,
+            rotated_secrets: &self.rotated_secrets,
+            rotated: None,
+            hold: None,
+            other_fleets: 0,
             stored: &self.stored,
             members: &self.members,
             affected: Some(&affected),
@@ -103,9 +117,13 @@ impl World {
     }
 
     fn apply(&mut self, plan: AgentFleetPlan) {
-        let AgentFleetPlan { credentials: _, create, status, obsolete } = plan;
-        if let Some(secret) = create {
+        let AgentFleetPlan { credentials: _, create, status, history, obsolete } = plan;
+        for secret in create {
             self.stored.insert(secret.name_any(), String::new());
+        }
+        if let Some(secret) = history {
+            let history = FleetHistory::parse(&secret.data.expect("data")[HISTORY_KEY].0).map(Box::new);
+            self.history = StoredHistory::Found { version: String::new(), history };
         }
         if let Some(status) = status {
             let mut merged = serde_json::to_value(&self.fleet.status).expect("JSON");
@@ -186,17 +204,17 @@ fn new_revision_is_stored_and_offered_to_all_agents() {
     let mut world = World::new();
     let first = offering("1");
     let plan = world.plan(&first, NOON);
-    assert!(plan.create.is_some() && plan.status.is_some());
+    assert!(plan.create.len() == 1 && plan.status.is_some());
     assert_eq!(world.reconcile(&first, NOON), STARTED);
     let status = world.status();
     let short = hash_of(&first)[..10].to_owned();
     assert_eq!((status.current_revision, status.update_revision), (Some(short.clone()), Some(short)));
     let rollout = status.rollout.expect("a rollout");
-    assert_eq!((rollout.phase, rollout.attempt, rollout.threshold.as_str()), (RolloutPhase::Completed, 2, "All"));
+    assert_eq!((rollout.phase, rollout.internal.threshold.as_str()), (RolloutPhase::Completed, "All"));
     assert_eq!(status.observed_generation, 1);
-    assert_eq!(world.conditions(), ["Ready=True Completed"]);
+    assert_eq!(world.conditions(), ["Ready=True Untried"]);
     assert_eq!(world.reconcile(&offering("2"), LATER), STARTED);
-    assert_eq!(world.status().rollout.map(|next| next.attempt), Some(rollout.epoch + 1));
+    assert_eq!(world.status().rollout.map(|next| next.internal.attempt_epoch), Some(rollout.internal.epoch + 1));
 }
 
 #[test]
@@ -218,7 +236,7 @@ const AGENTS_FAILED: [&str; 2] = ["Ready=False AgentsFailed", "Stalled=True Agen
 fn fleet_becomes_ready_after_all_agents_answer_and_stays_ready() {
     let mut world = World::new();
     world.count(0, 0);
-    assert_eq!(world.reconcile(&offering("1"), NOON), STARTED);
+    assert_eq!(world.reconcile(&offering("1"), NOON), STARTED_WITH_MEMBERS);
     assert_eq!(world.conditions(), ROLLING_OUT, "no member has answered yet");
     world.count(0, 1);
     assert_eq!(world.reconcile(&offering("1"), NOON), [""; 0]);
@@ -236,7 +254,7 @@ fn new_fleet_is_not_ready_while_agents_are_joining() {
     let mut world = World::new();
     world.fleet.status.as_mut().expect("a status").rollout = None;
     for (seconds, expected) in
-        [(0, "Ready=False Progressing"), (4, "Ready=False Progressing"), (5, "Ready=True Completed")]
+        [(0, "Ready=False Progressing"), (4, "Ready=False Progressing"), (5, "Ready=True Untried")]
     {
         let now = NOON + SignedDuration::from_secs(seconds);
         world.apply(world.plan(&offering("1"), now));
@@ -270,10 +288,10 @@ fn failed_agents_stall_the_fleet_and_publish_one_event() {
     }
     let revision = hash_of(&offering("1"))[..10].to_owned();
     let expected =
-        format!("revision {revision} failed on agent web-0 (01900000-0000-7000-8000-000000000000): no such exporter");
+        format!("no such exporter; revision {revision} fails on web-0 (01900000-0000-7000-8000-000000000000)");
     assert_eq!(messages, BTreeSet::from([expected]), "the number of agents is not in it");
 
-    assert_eq!(world.reconcile(&offering("2"), LATER), STARTED);
+    assert_eq!(world.reconcile(&offering("2"), LATER), STARTED_WITH_MEMBERS);
     assert_eq!(world.conditions(), ROLLING_OUT, "another revision has not failed yet");
     world.count(0, 0);
     assert_eq!(world.reconcile(&offering("2"), LATER), ["Completed"]);
@@ -301,7 +319,7 @@ fn unchanged_content_updates_only_the_observed_generation() {
     world.fleet.metadata.generation = Some(2);
     let plan = world.plan(&offering("1"), LATER);
     let StatusUpdate { patch, events } = plan.status.expect("a patch");
-    assert_eq!((plan.create, events.len()), (None, 0));
+    assert_eq!((plan.create.len(), events.len()), (0, 0));
     let fields: Vec<_> = patch.as_object().expect("an object").keys().collect();
     assert_eq!(fields, ["conditions", "observedGeneration"]);
 }
@@ -313,7 +331,7 @@ fn revision_with_warnings_is_offered_and_status_lists_the_warnings() {
     result.as_mut().expect("a revision").warnings =
         vec![Warning { remote_config: "base".into(), message: "line 3 uses kafka".into() }];
     world.reconcile(&result, NOON);
-    assert_eq!(world.conditions(), ["Ready=True Completed"]);
+    assert_eq!(world.conditions(), ["Ready=True Untried"]);
     assert_eq!(world.status().warnings, ["RemoteConfig base, line 3 uses kafka"]);
     assert!(world.status().conditions[0].message.ends_with("; warning: RemoteConfig base, line 3 uses kafka"));
     world.reconcile(&faulty(), LATER);
@@ -337,8 +355,8 @@ fn invalid_inputs_keep_the_last_valid_revision() {
     let ready = &status.conditions[0];
     assert!(ready.message.starts_with("the file \"x\" twice; revision "), "{}", ready.message);
     assert_eq!(ready.observed_generation, Some(2));
-    assert_eq!(world.reconcile(&offering("1"), LATER), ["Completed"]);
-    assert_eq!(world.status().rollout.map(|rollout| rollout.attempt), Some(2), "no new rollout");
+    assert_eq!(world.reconcile(&offering("1"), LATER), ["Untried"]);
+    assert_eq!(world.status().rollout.map(|rollout| rollout.internal.attempt_epoch), Some(2), "no new rollout");
 }
 
 #[test]
@@ -349,7 +367,7 @@ fn other_fleet_faults_set_ready_false_but_do_not_block_revisions() {
             (|world| world.policy = Policy::default()) as fn(&mut World),
             &["Ready=False AnonymousNotAllowed", "Stalled=True AnonymousNotAllowed"][..],
         ),
-        ("too many objects", |world| world.without_object = 7, &["Ready=True Completed"]),
+        ("too many objects", |world| world.without_object = 7, &["Ready=True Untried"]),
         (
             "a value is missing",
             |world| world.credentials.not_ready = Some("edge".into()),
@@ -368,7 +386,7 @@ fn other_fleet_faults_set_ready_false_but_do_not_block_revisions() {
         (
             "no enrollment method",
             |world| world.fleet.spec.enrollment.methods = Some(Vec::new()),
-            &["Ready=True Completed"],
+            &["Ready=True Untried"],
         ),
     ] {
         let mut world = World::new();
@@ -387,8 +405,8 @@ fn fleet_becomes_ready_again_when_its_issuer_is_usable() {
     assert_eq!(world.reconcile(&offering("1"), NOON), ["IssuerNotUsable"]);
     assert_eq!(world.status().conditions[0].message, "cert-manager is not installed");
     world.enrollment.clear();
-    assert_eq!(world.reconcile(&offering("1"), LATER), ["Completed"]);
-    assert_eq!(world.conditions(), ["Ready=True Completed"]);
+    assert_eq!(world.reconcile(&offering("1"), LATER), ["Untried"]);
+    assert_eq!(world.conditions(), ["Ready=True Untried"]);
 }
 
 #[test]
@@ -416,8 +434,49 @@ fn restores_deleted_revision_secret() {
     world.reconcile(&offering("1"), NOON);
     world.stored.clear();
     let plan = world.plan(&offering("1"), LATER);
-    assert!(plan.create.is_some() && plan.status.is_none());
-    assert!(world.plan(&faulty(), LATER).create.is_none());
+    assert!(plan.create.len() == 1 && plan.status.is_none());
+    assert!(world.plan(&faulty(), LATER).create.is_empty());
+}
+
+#[test]
+fn deleted_revision_is_stored_again_from_memory_or_else_reported() {
+    let mut world = World::new();
+    let first = offering("1");
+    world.reconcile(&first, NOON);
+    let (hash, revision) = Revision::from_secret(&first.unwrap().revision.to_secret(&world.fleet)).unwrap();
+    world.stored.clear();
+    world.fleet.spec.rollout.paused = true;
+    world.apply(world.plan(&offering("2"), LATER));
+    assert_eq!(world.conditions()[0], "Ready=False RevisionLost");
+    world.loaded = vec![Arc::new(LoadedRevision::new(hash, revision))];
+    world.reconcile(&offering("2"), LATER);
+    assert_eq!((world.conditions()[0].as_str(), world.stored.len()), ("Ready=False Paused", 1));
+}
+
+#[test]
+fn pinned_fleet_names_the_secret_that_waits_and_the_command_for_it() {
+    let mut world = World::new();
+    world.reconcile(&offering("1"), NOON);
+    world.fleet.spec.revision = world.status().current_revision;
+    world.rotated_secrets.insert(world.status().current_revision.unwrap(), ["backend".into()].into());
+    world.reconcile(&offering("2"), LATER);
+    assert_eq!(world.conditions(), ["Ready=False SecretWaiting"]);
+    let message = &world.status().conditions[0].message;
+    assert!(message.starts_with("Secret backend has a new value") && message.contains("rollout=rotate-"), "{message}");
+}
+
+#[test]
+fn rollout_names_a_secret_only_if_it_does_not_bring_its_new_value() {
+    let mut world = World::new();
+    world.reconcile(&offering("1"), NOON);
+    world.count(0, 0);
+    world.reconcile(&offering("1"), NOON);
+    world.rotated_secrets.insert(world.status().current_revision.unwrap(), ["backend".into()].into());
+    world.reconcile(&offering("2"), LATER);
+    assert_eq!(world.status().waiting_secrets, [""; 0]);
+    world.fleet.spec.rollout.paused = true;
+    world.reconcile(&offering("2"), LATER);
+    assert_eq!(world.status().waiting_secrets, ["backend"]);
 }
 
 #[test]
@@ -442,7 +501,7 @@ fn ready_message_reports_an_invalid_rollout_command() {
     let mut world = World::new();
     world.fleet.annotations_mut().insert(ROLLOUT_ANNOTATION.into(), "retry".into());
     world.reconcile(&offering("1"), NOON);
-    assert!(world.status().conditions[0].message.starts_with("annotation opamp.dev/rollout must be"));
+    assert!(world.status().conditions[0].message.contains("(annotation opamp.dev/rollout has no effect"));
 }
 
 #[test]
@@ -464,11 +523,11 @@ proptest! {
             world.set_members(matched, 0, 0);
             world.fleet.spec.revision_history_limit = limit;
             world.without_object = usize::from(is_full);
-            let epoch = world.status().rollout.map_or(0, |rollout| rollout.epoch);
+            let epoch = world.status().rollout.map_or(0, |rollout| rollout.internal.epoch);
             let now = NOON + SignedDuration::from_mins(i64::try_from(step).unwrap_or_default());
             world.reconcile(&result, now);
             let status = world.status();
-            prop_assert!(status.rollout.map_or(0, |rollout| rollout.epoch) >= epoch);
+            prop_assert!(status.rollout.map_or(0, |rollout| rollout.internal.epoch) >= epoch);
             prop_assert!(status.revisions.len() <= usize::try_from(limit).unwrap_or_default() + 2);
             for record in &status.revisions {
                 let name = secret_of(&world.fleet, &record.hash);

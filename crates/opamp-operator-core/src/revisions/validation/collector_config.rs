@@ -152,6 +152,12 @@ impl RequiredComponent {
         of(self.sections[0]).next().is_some() && !self.sections.iter().copied().flat_map(of).any(provides)
     }
 
+    /// Returns the type, such as `debug`. It may come from a Secret.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Returns a text such as `exporter debug`. Never quotes content from a Secret.
     #[must_use]
     pub fn describe(&self) -> String {

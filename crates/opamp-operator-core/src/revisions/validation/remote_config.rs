@@ -96,7 +96,8 @@ fn resolve_value(source: &BodySource, bodies: &ResolvedReferences) -> Result<Rev
     let reference = reference(source).ok_or_else(|| (RemoteConfigReason::ReferenceNotFound, incomplete.into()))?;
     let (origin, text) = resolve(&reference, bodies)?;
     let not_text = |_| (RemoteConfigReason::NotText, format!("{reference} is not valid UTF-8"));
-    Ok(RevisionValue { origin, text: String::from_utf8(text.into()).map_err(not_text)? })
+    let text = String::from_utf8(text.into()).map_err(not_text)?;
+    Ok(RevisionValue { origin, text, secret: (origin == ContentOrigin::Secret).then_some(reference) })
 }
 
 impl Inspection {

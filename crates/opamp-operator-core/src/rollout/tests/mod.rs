@@ -1,9 +1,10 @@
-//! Tests the planner with a simulated fleet.
+//! Tests the planner with a scripted fleet. The simulation in the operator's crate tests it with real replicas.
 
 mod bug_reports;
+mod commands;
+mod evidence;
+mod fleet;
 mod freeze;
-mod model;
 mod news;
 mod rules;
-mod simulation;
 mod waves;

@@ -13,17 +13,16 @@ use opamp_operator_api::{
 };
 use serde_json::json;
 
-use super::simulation::SimulatedFleet;
+use super::fleet::ScriptedFleet;
 use crate::{
     agent_facts::{ConditionFacts, Coverage},
-    rollout::planner::{fails_at_once, may_roll_back},
+    rollout::urgency::{fails_at_once, may_roll_back},
 };
 
 /// Returns a fleet whose first agent has just got the update, with a soak of 60 s, and the number of that agent.
-fn with_canary() -> (SimulatedFleet, usize) {
+fn with_canary() -> (ScriptedFleet, usize) {
     let steps = json!([{"agents": 1, "soak": "60s"}, {"agents": "100%"}]);
-    let mut fleet =
-        SimulatedFleet::with(20, &json!({"steps": steps, "progressDeadline": "30s", "maxFailures": "100%"}));
+    let mut fleet = ScriptedFleet::with(20, &json!({"steps": steps, "progressDeadline": "30s", "maxFailures": "100%"}));
     fleet.edit("second").run(10);
     let canary = fleet.having("second")[0];
     (fleet, canary)
@@ -44,12 +43,12 @@ fn step_neither_passes_nor_fails_while_one_of_its_agents_is_unknown() {
 fn unknown_agent_of_a_later_step_delays_only_that_step() {
     let (mut fleet, canary) = with_canary();
     fleet.agent((canary + 1) % 20).is_unknown = true;
-    assert_eq!((fleet.run(120), fleet.rollout().step_number()), (AgentsUnknown, 2));
+    assert_eq!((fleet.run(120), fleet.rollout().step), (AgentsUnknown, 2));
 }
 
 #[test]
 fn completed_fleet_counts_an_unknown_agent_only_as_that() {
-    let mut fleet = SimulatedFleet::twenty();
+    let mut fleet = ScriptedFleet::twenty();
     fleet.agent(3).is_unknown = true;
     assert_eq!(fleet.run(5), AgentsUnknown);
     let counts = fleet.status().agents.clone().unwrap();
@@ -167,9 +166,9 @@ fn no_step_passes_while_an_unheard_replica_may_hold_agents_without_an_object() {
     fleet.run(5);
     fleet.coverage = Coverage::Partial;
     fleet.wait(100).fleet.status.as_mut().unwrap().agents.as_mut().unwrap().without_object = Some(5);
-    assert_eq!(fleet.plan().status.rollout.unwrap().step_number(), 1);
+    assert_eq!(fleet.plan().status.rollout.unwrap().step, 1);
     fleet.coverage = Coverage::Complete;
-    assert_eq!(fleet.plan().status.rollout.unwrap().step_number(), 2);
+    assert_eq!(fleet.plan().status.rollout.unwrap().step, 2);
 }
 
 #[test]
@@ -197,13 +196,13 @@ fn agent_whose_attributes_the_leader_lacks_may_belong_to_any_step() {
     let other = fleet.agent((canary + 1) % 20);
     other.is_unknown = true;
     other.lacks_attributes = true;
-    assert_eq!((fleet.run(120), fleet.rollout().step_number()), (AgentsUnknown, 1));
+    assert_eq!((fleet.run(120), fleet.rollout().step), (AgentsUnknown, 1));
 }
 
 /// Returns a fleet whose two canaries have soaked for 20 of 60 s when its leader fails, and the number of one of them.
-fn with_two_canaries_and_a_new_leader() -> (SimulatedFleet, usize) {
+fn with_two_canaries_and_a_new_leader() -> (ScriptedFleet, usize) {
     let steps = json!([{"agents": 2, "soak": "60s"}, {"agents": "100%"}]);
-    let mut fleet = SimulatedFleet::with(20, &json!({"steps": steps, "progressDeadline": "120s", "maxFailures": 0}));
+    let mut fleet = ScriptedFleet::with(20, &json!({"steps": steps, "progressDeadline": "120s", "maxFailures": 0}));
     fleet.edit("second").run(30);
     fleet.leading_since = fleet.wait(10).now;
     let canary = fleet.having("second")[0];
@@ -214,11 +213,11 @@ fn with_two_canaries_and_a_new_leader() -> (SimulatedFleet, usize) {
 fn canary_that_disappears_with_the_leader_fails_the_step() {
     let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
     fleet.forget(canary);
-    assert_eq!((fleet.run(115), fleet.rollout().step_number()), (RollingOut, 1));
-    let expected = RolloutCounts { affected: 20, given: 2, succeeded: 1, pending: 1, failed: 0, lost: 1 };
+    assert_eq!((fleet.run(115), fleet.rollout().step), (RollingOut, 1));
+    let expected = RolloutCounts { affected: 20, given: 2, succeeded: 1, pending: 1, failed: 0, lost: 1, soaking: 0 };
     assert_eq!(fleet.rollout().agents, expected);
     assert_eq!(fleet.run(5), RolledBack);
-    assert!(fleet.message().contains("failed on 1 of 2 agents (they have not returned since the operator's leader"));
+    assert!(fleet.message().contains("failed on 1 of the 2 agents that got it"));
 }
 
 #[test]
@@ -248,7 +247,7 @@ fn lost_canary_that_returns_just_in_time_gets_its_whole_soak() {
     returned.revision.as_mut().unwrap().undisturbed_since = fleet.now;
     fleet.agents.insert(canary, Arc::new(returned));
     fleet.members.clone_from(&fleet.agents);
-    assert_eq!((fleet.run(55), fleet.rollout().step_number()), (RollingOut, 1));
+    assert_eq!((fleet.run(55), fleet.rollout().step), (RollingOut, 1));
     assert_eq!(fleet.run(20), Completed);
 }
 
@@ -313,7 +312,7 @@ fn agent_whose_attributes_arrive_after_a_change_of_leader_is_not_lost() {
 #[test]
 fn agent_that_has_succeeded_in_a_manual_step_may_disappear_with_the_leader() {
     let steps = json!([{"agents": 2, "soak": "Manual"}, {"agents": "100%"}]);
-    let mut fleet = SimulatedFleet::with(20, &json!({"steps": steps, "maxFailures": 0}));
+    let mut fleet = ScriptedFleet::with(20, &json!({"steps": steps, "maxFailures": 0}));
     assert_eq!(fleet.edit("second").run(30), AwaitingContinue);
     fleet.leading_since = fleet.wait(10).now;
     fleet.forget(fleet.having("second")[0]);
@@ -328,7 +327,7 @@ fn short_lived_agent_that_says_goodbye_to_a_new_leader_is_not_lost() {
 }
 
 /// Turns an agent with the update into one that has joined during the rollout, and leaves now.
-fn say_goodbye_as_newcomer(fleet: &mut SimulatedFleet) {
+fn say_goodbye_as_newcomer(fleet: &mut ScriptedFleet) {
     let joined = fleet.rollout().step_started_at.as_ref().map(|start| start.0);
     let goodbye = ConditionFacts::next(None, AgentReason::AgentDisconnected, fleet.now);
     let agent = fleet.agent(fleet.having("second")[0]);
@@ -338,7 +337,7 @@ fn say_goodbye_as_newcomer(fleet: &mut SimulatedFleet) {
 
 #[test]
 fn newcomers_do_not_make_a_fleet_ready_while_a_replica_may_hold_members_without_an_object() {
-    let mut fleet = SimulatedFleet::twenty();
+    let mut fleet = ScriptedFleet::twenty();
     fleet.fleet.status.as_mut().unwrap().agents.as_mut().unwrap().without_object = Some(20);
     fleet.coverage = Coverage::Partial;
     fleet.join();

@@ -11,15 +11,15 @@ use opamp_operator_api::{
 };
 use serde_json::json;
 
-use super::simulation::{SimulatedFleet, refused};
+use super::fleet::{ScriptedFleet, refused};
 use crate::agent_facts::AgentFacts;
 
 const AGENTS: usize = 21_000;
 
 /// A fleet whose last step has just begun, after a canary has succeeded.
-static AFTER_FIRST_WAVE: LazyLock<SimulatedFleet> = LazyLock::new(|| {
+static AFTER_FIRST_WAVE: LazyLock<ScriptedFleet> = LazyLock::new(|| {
     let steps = json!([{"agents": 1, "soak": "10s"}, {"agents": "100%", "soak": "10s"}]);
-    let mut fleet = SimulatedFleet::with(1, &json!({"steps": steps}));
+    let mut fleet = ScriptedFleet::with(1, &json!({"steps": steps}));
     let uids = (1..=AGENTS as u128).map(|number| InstanceUid::from_wire(&number.to_be_bytes()).unwrap());
     fleet.agents = uids.map(|uid| Arc::new(AgentFacts { uid, ..(*fleet.agents[0]).clone() })).collect();
     fleet.members = fleet.agents.clone();
@@ -36,7 +36,7 @@ fn large_step_reaches_all_agents_in_waves_and_soaks_after_the_last_at_scale() {
     for expected in [(RollingOut, 1 + 20_000), (RollingOut, AGENTS), (RollingOut, AGENTS), (Completed, AGENTS)] {
         assert_eq!((fleet.run(5), fleet.having("second").len()), expected);
     }
-    assert_eq!(fleet.rollout().target_threshold, None);
+    assert_eq!(fleet.rollout().internal.target_threshold, None);
 }
 
 #[test]

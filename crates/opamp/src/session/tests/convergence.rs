@@ -440,7 +440,7 @@ impl World {
         let parts = [
             (host == Some(agent.host().as_str()), "host"),
             (fault == Some(agent.fault()), "health"),
-            (record.effective_config == Some(running.into()), "effective configuration"),
+            (record.effective_config.as_ref().is_some_and(|it| it.hash == running.hash), "effective configuration"),
             (
                 report == Some((hash_of(&agent.status.0), OfferState::from_wire(agent.status.1 as i32))),
                 "status of the configuration",

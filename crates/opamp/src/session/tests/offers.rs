@@ -323,13 +323,13 @@ fn repeated_failure_report_does_not_cancel_a_reoffer() {
 }
 
 #[test]
-fn reoffer_without_a_failure_has_no_effect() {
+fn reoffer_repeats_an_applied_configuration_once() {
     let mut harness = SessionHarness::known(socket(1));
     harness.offer = offering("a");
     let _ = harness.receive(socket(1), say(2).status("a", Applied));
     harness.session.reoffer();
-    assert_eq!(harness.pushes(), []);
-    assert_eq!(offered(&mut harness, socket(1), say(3)), None);
+    assert_eq!(harness.pushes().len(), 1);
+    assert_eq!(offered(&mut harness, socket(1), say(3).status("a", Applied)), None);
 }
 
 #[test]

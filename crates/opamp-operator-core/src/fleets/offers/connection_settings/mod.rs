@@ -104,12 +104,16 @@ impl MemberConnectionSettings {
 
     fn headers(&self, headers: &[RevisionHeader]) -> Result<Vec<HttpHeader>, SettingsUnavailable> {
         let mut found = Vec::new();
-        for RevisionHeader { name, value } in headers {
-            let value = match value {
-                HeaderValue::Literal(value) => value.as_str(),
+        for RevisionHeader { name, value, copy } in headers {
+            let value = match (value, copy) {
+                (HeaderValue::Literal(value), _) => value.as_str(),
                 // Check this before reading the value, because a token that is no longer needed may have been deleted.
-                HeaderValue::Reference(reference) if self.is_unneeded_token(reference) => continue,
-                HeaderValue::Reference(reference) => self.text(reference)?,
+                (HeaderValue::Reference(reference), _) if self.is_unneeded_token(reference) => continue,
+                (HeaderValue::Reference(reference), Some(copy)) => {
+                    self.check_tls(reference)?;
+                    &copy.text
+                }
+                (HeaderValue::Reference(reference), None) => self.text(reference)?,
             };
             found.push(HttpHeader { name: name.clone(), value: Confidential::new(value) });
         }
@@ -164,10 +168,15 @@ impl MemberConnectionSettings {
         Ok(Proxy { url: Confidential::new(proxy.url.as_str()), connect_headers: self.headers(&proxy.connect_headers)? })
     }
 
-    fn text(&self, reference: &SourceReference) -> Result<&str, SettingsUnavailable> {
+    fn check_tls(&self, reference: &SourceReference) -> Result<(), SettingsUnavailable> {
         if self.secrets == SecretContent::Withheld && reference.kind == SourceKind::Secret {
             return Err(self.unavailable(reference.clone(), "must not be sent, because agents connect without TLS"));
         }
+        Ok(())
+    }
+
+    fn text(&self, reference: &SourceReference) -> Result<&str, SettingsUnavailable> {
+        self.check_tls(reference)?;
         let value = self.credentials.as_ref().and_then(|credentials| credentials.get(reference));
         value
             .and_then(|value| std::str::from_utf8(value).ok())

@@ -11,11 +11,11 @@ fn secret(name: &str, key: &str) -> SourceReference {
 }
 
 fn referring(name: &str, reference: SourceReference) -> RevisionHeader {
-    RevisionHeader { name: name.into(), value: HeaderValue::Reference(reference) }
+    RevisionHeader { name: name.into(), value: HeaderValue::Reference(reference), copy: None }
 }
 
 fn literal(name: &str, value: &str) -> RevisionHeader {
-    RevisionHeader { name: name.into(), value: HeaderValue::Literal(value.into()) }
+    RevisionHeader { name: name.into(), value: HeaderValue::Literal(value.into()), copy: None }
 }
 
 /// Returns settings that use every field and refer to a token, a client certificate, a CA and a proxy password.

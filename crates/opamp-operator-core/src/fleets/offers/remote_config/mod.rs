@@ -1,6 +1,10 @@
 //! Computes the encoded offers of a revision. Agents that receive the same files share one offer.
 
-use std::{collections::BTreeMap, fmt, mem, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt, mem,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use minijinja::Value;
@@ -21,7 +25,9 @@ use sha2::{Digest as _, Sha256};
 use super::cache::{SharedOffers, WeakMap};
 use crate::revisions::{
     connection_settings::RevisionConnectionSettings,
-    revision::{MAX_ENTRIES, Revision, RevisionEntry, RevisionFile, RevisionHash, SecretContent, quoting},
+    revision::{
+        InputVersion, MAX_ENTRIES, Revision, RevisionEntry, RevisionFile, RevisionHash, SecretContent, quoting,
+    },
     secret_redactor::SecretRedactor,
     template::{MAX_RENDERED, Template, TemplateError, agent_value, texts_value},
     validation::collector_config::RequiredComponent,
@@ -67,6 +73,14 @@ pub struct AgentFiles {
     _reservation: Reservation,
 }
 
+impl AgentFiles {
+    /// Returns the hash of the offer, if there is one.
+    #[must_use]
+    pub fn offer_hash(&self) -> Option<OfferHash> {
+        Some(self.offer.as_ref().ok()?.as_ref()?.hash)
+    }
+}
+
 /// Everything that determines the files of an agent.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 struct FilesKey {
@@ -83,6 +97,7 @@ pub struct LoadedRevision {
     entries: Vec<LoadedEntry>,
     settings: Option<Arc<RevisionConnectionSettings>>,
     without_files: Revision,
+    inputs: BTreeSet<InputVersion>,
     secrets: SecretRedactor,
     /// The files without templates, which many agents have in common.
     common_files: WeakMap<FilesKey, AgentFiles>,
@@ -128,12 +143,14 @@ impl LoadedRevision {
     /// has paid for the revision itself, and grows by what is derived from it.
     pub fn load(hash: RevisionHash, mut revision: Revision, reservation: Reservation) -> Result<Self, OverBudget> {
         let secrets = SecretRedactor::of(&revision);
+        let inputs = revision.input_versions();
         let entries = mem::take(&mut revision.entries);
         let mut loaded = Self {
             hash,
             entries: Vec::new(),
             settings: revision.opamp.clone().map(Arc::new),
             without_files: revision,
+            inputs,
             secrets,
             common_files: WeakMap::default(),
             offers: SharedOffers::default(),
@@ -168,6 +185,18 @@ impl LoadedRevision {
     #[must_use]
     pub fn without_files(&self) -> &Revision {
         &self.without_files
+    }
+
+    /// Returns the whole revision. The files share their bytes with this one.
+    #[must_use]
+    pub fn to_revision(&self) -> Revision {
+        Revision { entries: self.entries().cloned().collect(), ..self.without_files.clone() }
+    }
+
+    /// Returns the versions of the objects that the revision is made of.
+    #[must_use]
+    pub fn inputs(&self) -> &BTreeSet<InputVersion> {
+        &self.inputs
     }
 
     /// Returns a redactor for the revision's content that comes from Secrets.

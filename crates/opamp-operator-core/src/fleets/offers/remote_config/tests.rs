@@ -239,7 +239,7 @@ fn withholds_secret_files_without_tls_and_never_quotes_them() {
 #[test]
 fn templates_use_secret_values_but_errors_never_quote_them() {
     let with_value = |body: &str, origin, text: &str| {
-        let value = RevisionValue { origin, text: text.into() };
+        let value = RevisionValue { origin, text: text.into(), secret: None };
         loaded(vec![RevisionEntry { values: [("token".into(), value)].into(), ..jinja("base", body) }])
     };
     let header = "Authorization: \"Bearer {{ values.token }}\"";
@@ -263,7 +263,7 @@ fn templates_use_secret_values_but_errors_never_quote_them() {
 
 #[test]
 fn withholds_template_values_from_secrets_without_tls() {
-    let value = RevisionValue { origin: ContentOrigin::Secret, text: "canary".into() };
+    let value = RevisionValue { origin: ContentOrigin::Secret, text: "canary".into(), secret: None };
     let entry = RevisionEntry { values: [("token".into(), value)].into(), ..jinja("base", "a: 1") };
     let offered = loaded(vec![entry]).offer(&InstanceUid::generate(), &attributes("", ""), SecretContent::Withheld);
     let message = "the value \"token\" comes from a Secret, but agents connect without TLS";

@@ -43,7 +43,7 @@ pub fn validate_use(it: &CredentialUse<'_>, found: &ResolvedReferences) -> Optio
 
 fn field_name(it: &CredentialUse<'_>) -> String {
     match it {
-        CredentialUse::Header(name, _) => format!("header {name}"),
+        CredentialUse::Header(name, _) | CredentialUse::OwnHeader(name, _) => format!("header {name}"),
         CredentialUse::Authorities(_) => "caFrom".into(),
         CredentialUse::Certificate(_) => "certificate".into(),
     }
@@ -52,6 +52,7 @@ fn field_name(it: &CredentialUse<'_>) -> String {
 fn check(it: &CredentialUse<'_>, found: &ResolvedReferences) -> Result<(), CredentialFault> {
     match it {
         CredentialUse::Header(_, reference) => valid(reference, found, check_header),
+        CredentialUse::OwnHeader(_, reference) => valid(reference, found, check_own_header),
         CredentialUse::Authorities(reference) => valid(reference, found, check_ca_certificates),
         CredentialUse::Certificate(secret) => check_client_certificate(secret, found),
     }
@@ -88,9 +89,30 @@ fn check_header(value: &[u8]) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks the value of a header of own telemetry. The collector's supervisor pastes it between double quotes into YAML.
+/// It also stores the offer, so after a bad value it exits at each start, and the operator cannot reach it any more.
+pub fn check_own_header(value: &[u8]) -> Result<(), String> {
+    check_header(value)?;
+    if value.iter().any(|byte| b"\"\\".contains(byte)) || value.windows(2).any(|pair| pair == b"${") {
+        return Err("contains a double quote, a backslash or ${, which breaks the collector's supervisor; \
+                    use a value without them"
+            .into());
+    }
+    Ok(())
+}
+
+/// Returns the value of a header of own telemetry, if it is valid.
+#[must_use]
+pub fn own_header_value(reference: &SourceReference, found: &ResolvedReferences) -> Option<String> {
+    let value = lookup(reference, found).ok()?.value;
+    check_own_header(&value).ok()?;
+    String::from_utf8(value.into()).ok()
+}
+
 /// Returns the values to store for these uses. `previous` are the values that are stored now.
 ///
-/// An invalid or unreadable value does not replace the previous valid one. A deleted value is removed. For a deleted enrollment
+/// An invalid or unreadable value does not replace the previous valid one. A deleted value is removed, unless it
+/// is a header of own telemetry. For a deleted enrollment
 /// token, an empty entry remains that marks it as a token, so that the settings stay valid for agents with an
 /// issued certificate.
 #[must_use]
@@ -101,7 +123,11 @@ pub fn credentials_to_store<'a>(
 ) -> BTreeMap<SourceReference, Credential> {
     let mut faults: BTreeMap<SourceReference, Vec<ConnectionSettingsReason>> = BTreeMap::new();
     for it in uses {
-        let fault = check(&it, found).err().map(|(reason, _)| reason);
+        let mut fault = check(&it, found).err().map(|(reason, _)| reason);
+        // A Secret that is deleted and created again must not cause two rollouts.
+        if matches!(it, CredentialUse::OwnHeader(..)) && fault == Some(ReferenceNotFound) {
+            fault = Some(ReferenceNotReadable);
+        }
         it.references().into_iter().for_each(|reference| faults.entry(reference).or_default().extend(fault));
     }
     let kept = faults.into_iter().filter_map(|(reference, faults)| {

@@ -206,3 +206,12 @@ fn deleted_enrollment_token_is_kept_as_an_empty_token() {
     let plain = with("edge-token", "header", Ok(value("Bearer other")));
     assert_eq!(kept(&plain, &still_gone).get(&header), Some(&value("Bearer other")), "created again with another type");
 }
+
+#[test]
+fn header_of_own_telemetry_must_not_break_the_yaml_of_a_supervisor() {
+    for (value, is_valid) in
+        [("Bearer a$b'c{d}", true), (r#"Token token="a""#, false), (r"a\x", false), ("a${b}", false)]
+    {
+        assert_eq!(check_own_header(value.as_bytes()).is_ok(), is_valid, "{value}");
+    }
+}

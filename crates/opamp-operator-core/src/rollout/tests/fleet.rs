@@ -5,6 +5,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, LazyLock},
+    time::Duration,
 };
 
 use jiff::{SignedDuration, Timestamp};
@@ -13,20 +14,23 @@ use opamp_operator_api::{
     agent_fleet::{AgentFleet, AgentFleetStatus},
     condition::{ConditionStatus, merge},
     reasons::{FleetReason, readiness_conditions},
-    rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutStatus, RolloutVerb},
+    rollout::{ROLLOUT_ANNOTATION, RolloutStatus, RolloutVerb},
 };
 use serde_json::{Value, json};
 
 use crate::{
-    agent_facts::{AgentFacts, ConditionFacts, Coverage, News, RevisionFacts, SessionFacts},
+    agent_facts::{AgentFacts, ConditionFacts, Coverage, Delivery, News, RevisionFacts, SessionFacts},
     fixtures::{facts, member},
     fleets::fleet::RevisionReferences,
     rollout::{
         affected_agents::AffectedAgent,
+        history::good_revision,
+        message::message,
+        offered_revision::{GoodRevision, OfferedRevision},
         order::Bucket,
         planner::{RolloutInputs, RolloutPlan, advance},
         progress::{OfferProgress, RefusedOffer},
-        readiness::message,
+        shared_edit::Hold,
     },
 };
 
@@ -43,10 +47,13 @@ static AGENTS: LazyLock<Vec<Arc<AgentFacts>>> = LazyLock::new(|| {
 });
 
 #[derive(Clone)]
-pub struct SimulatedFleet {
+pub struct ScriptedFleet {
     pub fleet: AgentFleet,
     pub wanted: Option<&'static str>,
     pub commit: Option<&'static str>,
+    /// The current revision with new values of its Secrets.
+    pub rotated: Option<&'static str>,
+    pub hold: Option<Hold>,
     pub reason: FleetReason,
     /// The real state of the agents.
     pub agents: Vec<Arc<AgentFacts>>,
@@ -63,7 +70,7 @@ pub struct SimulatedFleet {
     pub now: Timestamp,
 }
 
-impl SimulatedFleet {
+impl ScriptedFleet {
     /// Returns a fleet without a revision.
     pub fn new(size: usize, rollout: &Value) -> Self {
         let spec = serde_json::from_value(json!({"selector": {}, "rollout": rollout})).unwrap();
@@ -75,6 +82,8 @@ impl SimulatedFleet {
             fleet,
             wanted: None,
             commit: None,
+            rotated: None,
+            hold: None,
             reason,
             agents,
             members,
@@ -118,7 +127,7 @@ impl SimulatedFleet {
     }
 
     pub fn command(&mut self, verb: RolloutVerb) -> &mut Self {
-        let command = RolloutCommand { verb, attempt: self.rollout().attempt };
+        let command = self.rollout().command(verb);
         self.fleet.annotations_mut().insert(ROLLOUT_ANNOTATION.into(), command.to_string());
         self
     }
@@ -140,7 +149,7 @@ impl SimulatedFleet {
 
     /// Lets an agent poll now. Its polls are 30 s apart at most.
     pub fn poll(&mut self, number: usize) {
-        let (now, poll_interval) = (self.now, Some(std::time::Duration::from_secs(30)));
+        let (now, poll_interval) = (self.now, Some(Duration::from_secs(30)));
         let first = SessionFacts { since: now, continued_from: None, heard_at: now, poll_interval };
         self.agent(number).session.get_or_insert(first).heard_at = now;
     }
@@ -159,44 +168,52 @@ impl SimulatedFleet {
     }
 
     /// Returns the revision that a replica offers to each agent.
-    pub fn offers(&self) -> Vec<Option<String>> {
-        let revisions = RevisionReferences::of(self.fleet.status.as_ref());
-        let offer =
-            |it: &Arc<AgentFacts>| revisions.for_agent(&it.uid, |key| it.attributes.get(key), UID, String::clone);
+    fn offers(&self) -> Vec<Option<String>> {
+        let revisions = RevisionReferences::of(&self.fleet);
+        let offer = |it: &Arc<AgentFacts>| revisions.for_agent(&it.uid, |key| it.attributes.get(key), String::clone);
         self.agents.iter().map(|agent| offer(agent).cloned()).collect()
     }
 
-    /// Lets the replicas serve the connected agents whose bits are set. This is a model of `OfferedRevision::follow`;
-    /// the tests of the bridge in the operator check the real one.
-    pub fn serve(&mut self, bits: u128) {
-        let (RolloutStatus { epoch, attempt, .. }, now) = (self.rollout().clone(), self.now);
-        for (number, offer) in self.offers().into_iter().enumerate() {
-            let attempt = if offer == self.status().update_revision { attempt } else { 0 };
-            let (agent, Some(hash)) = (&self.agents[number], offer) else { continue };
-            let same = agent.revision.as_ref().filter(|had| *had.hash == hash);
-            if !is_selected(number, bits)
-                || !agent.is_connected()
-                || same.is_some_and(|had| had.rollout_epoch >= attempt)
-            {
-                continue;
-            }
-            let is_unhealthy = agent.healthy.as_ref().unwrap().status == ConditionStatus::False;
-            let was_unhealthy = same.map_or(is_unhealthy, |had| had.was_unhealthy);
-            if hash.starts_with("sick") {
-                self.set_healthy([number], ConditionStatus::False);
-            }
-            self.received.entry(hash.clone()).or_default().insert(number);
-            let fails = hash.starts_with("bad") || hash.starts_with("half") && number % 2 == 0;
-            let agent = self.agent(number);
-            agent.progress = if fails { refused(now) } else { OfferProgress::Applied };
-            agent.revision = Some(RevisionFacts { was_unhealthy, ..RevisionFacts::assigned(&hash, UID, epoch, now) });
+    fn offered(&self, hash: &str) -> OfferedRevision {
+        let protocol = &self.rollout().internal;
+        let is_update = self.status().update_revision.as_deref() == Some(hash);
+        let good = |hash: &str| GoodRevision { hash: hash.into(), recovery_period: Duration::from_secs(600) };
+        OfferedRevision {
+            hash: hash.into(),
+            fleet_uid: UID.into(),
+            rollout_epoch: protocol.epoch,
+            attempt: if is_update { protocol.attempt_epoch } else { 0 },
+            last_good: good_revision(self.status()).map(good),
         }
     }
 
-    /// Shows the leader the status of the agents whose bits are set.
-    pub fn report(&mut self, bits: u128) {
-        for number in (0..self.agents.len()).filter(|number| is_selected(*number, bits)) {
-            self.members[number] = Arc::clone(&self.agents[number]);
+    /// Lets the replicas serve the connected agents.
+    pub fn serve(&mut self) {
+        let now = self.now;
+        for (number, offer) in self.offers().into_iter().enumerate() {
+            let Some(hash) = offer else { continue };
+            let offered = self.offered(&hash);
+            let previous = Arc::clone(&self.agents[number]);
+            let has_it = previous
+                .revision
+                .as_ref()
+                .is_some_and(|had| *had.hash == hash && offered.is_shown_by(had.rollout_epoch));
+            if !previous.is_connected() {
+                continue;
+            }
+            if has_it {
+                self.agent(number).revision = Some(offered.follow(Some(&previous), &previous, now));
+                continue;
+            }
+            if hash.starts_with("sick") {
+                self.set_healthy([number], ConditionStatus::False);
+            }
+            let fails = hash.starts_with("bad") || hash.starts_with("half") && number % 2 == 0;
+            self.received.entry(hash).or_default().insert(number);
+            let agent = self.agent(number);
+            agent.progress = if fails { refused(now) } else { OfferProgress::Applied };
+            agent.revision =
+                Some(RevisionFacts { delivery: Delivery::NotNeeded, ..offered.follow(Some(&previous), agent, now) });
         }
     }
 
@@ -204,13 +221,17 @@ impl SimulatedFleet {
         let update = self.fleet.status.as_ref().and_then(|status| status.update_revision.as_deref());
         let affected = self.members.iter().enumerate().map(|(number, agent)| AffectedAgent {
             agent: Arc::clone(agent),
-            bucket: Bucket::of(&agent.uid, UID, update.unwrap_or_default()),
+            bucket: Bucket::of(&agent.uid, update.unwrap_or_default()),
             gets_settings: update == Some("settings"),
             error: (number < self.failing_templates).then(|| "undefined value".into()),
         });
         let inputs = RolloutInputs {
             wanted: self.wanted,
             commit: self.commit,
+            rotated: self.rotated,
+            has_present_values: self.rotated.is_none(),
+            hold: self.hold.as_ref(),
+            other_fleets: if self.hold.is_some() { 5 } else { 0 },
             members: &self.members,
             affected: Some(&affected.collect::<Vec<_>>()),
             unchanged: None,
@@ -236,9 +257,10 @@ impl SimulatedFleet {
     /// Runs everything without faults, in rounds of five seconds. The first step begins in the second round.
     pub fn run(&mut self, seconds: i64) -> FleetReason {
         for _ in 0..seconds / 5 {
-            self.wait(5).report(u128::MAX);
+            self.wait(5);
+            self.members.clone_from(&self.agents);
             self.reconcile();
-            self.serve(u128::MAX);
+            self.serve();
         }
         self.reason
     }
@@ -253,9 +275,4 @@ fn set(since: Timestamp, condition: &mut Option<ConditionFacts>, status: Conditi
     if condition.as_ref().unwrap().status != status {
         *condition = Some(ConditionFacts { status, reason: None, since });
     }
-}
-
-/// In a fleet of more than 128 agents, the bits repeat.
-fn is_selected(agent: usize, bits: u128) -> bool {
-    bits >> (agent % 128) & 1 == 1
 }

@@ -1,0 +1,150 @@
+//! A revision is good only if an agent has shown it, and only the last good revision excuses an agent.
+
+use jiff::SignedDuration;
+use opamp::offers::OfferKind;
+use opamp_operator_api::{
+    agent_fleet::RevisionOutcome,
+    condition::ConditionStatus::{False, True},
+    reasons::{
+        AgentReason,
+        FleetReason::{AgentsFailed, Completed, RolledBack, RollingOut, RolloutHalted, Untried},
+    },
+    rollout::RolloutVerb::Continue,
+};
+use serde_json::json;
+
+use super::fleet::{ScriptedFleet, refused};
+use crate::{agent_facts::Delivery, rollout::progress::OfferProgress};
+
+fn outcome(fleet: &ScriptedFleet) -> RevisionOutcome {
+    fleet.status().revisions[0].outcome
+}
+
+#[test]
+fn agent_that_a_bad_edit_has_made_unhealthy_does_not_excuse_the_next_one() {
+    for (policy, expected) in [("Rollback", RolledBack), ("Pause", RolloutHalted)] {
+        let mut fleet = ScriptedFleet::with(1, &json!({"failurePolicy": policy}));
+        assert_eq!(fleet.edit("sick-1").run(620), expected);
+        assert_eq!(fleet.edit("sick-2").run(620), expected, "{policy}");
+    }
+}
+
+#[test]
+fn edit_of_a_failing_first_revision_does_not_make_the_fleet_ready() {
+    let mut fleet = ScriptedFleet::new(1, &json!({}));
+    assert_eq!(fleet.edit("sick-1").run(620), RolloutHalted);
+    assert_eq!(fleet.edit("sick-2").run(620), RolloutHalted);
+}
+
+#[test]
+fn first_members_of_a_fleet_get_its_untried_revision_at_once_and_decide_about_it() {
+    for (revision, reason, expected) in
+        [("first", Completed, RevisionOutcome::Completed), ("sick", AgentsFailed, RevisionOutcome::Untried)]
+    {
+        let mut fleet = ScriptedFleet::new(0, &json!({}));
+        assert_eq!((fleet.edit(revision).run(15), outcome(&fleet)), (Untried, RevisionOutcome::Untried));
+        (0..3).for_each(|_| fleet.join());
+        assert_eq!((fleet.run(10), fleet.having(revision).len(), outcome(&fleet)), (reason, 3, expected));
+    }
+}
+
+#[test]
+fn members_that_arrive_after_an_edit_get_the_last_good_revision_and_then_the_steps() {
+    let mut fleet = ScriptedFleet::with(1, &json!({}));
+    fleet.forget(0);
+    assert_eq!(fleet.edit("bad").run(60), Untried);
+    (0..20).for_each(|_| fleet.join());
+    assert_eq!((fleet.run(30), fleet.received["bad"].len(), fleet.having("first").len()), (RolledBack, 1, 20));
+}
+
+#[test]
+fn agents_that_join_during_the_first_step_are_not_part_of_it() {
+    let mut fleet = ScriptedFleet::with(1, &json!({}));
+    fleet.edit("second").run(10);
+    (0..40).for_each(|_| fleet.join());
+    assert_eq!((fleet.run(10), fleet.having("second")), (RollingOut, vec![0]));
+}
+
+#[test]
+fn previous_revision_that_no_longer_works_is_rolled_back_after_one_agent() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("second").run(300);
+    fleet.edit("first").run(10);
+    let [canary] = fleet.having("first")[..] else { panic!("one agent tries it") };
+    fleet.agent(canary).progress = refused(fleet.now);
+    assert_eq!((fleet.run(5), fleet.having("second").len()), (RolledBack, 20));
+}
+
+#[test]
+fn undo_reaches_all_agents_at_once() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("second").run(300);
+    fleet.fleet.spec.revision = Some("first".into());
+    fleet.edit("first").run(5);
+    assert_eq!(fleet.having("first").len(), 20);
+}
+
+#[test]
+fn offline_member_takes_no_share_of_the_tolerated_failures() {
+    let mut fleet = ScriptedFleet::with(5, &json!({"maxFailures": 1, "steps": [{"agents": "100%", "soak": "30s"}]}));
+    fleet.set_connected([4], False);
+    fleet.edit("second").run(10);
+    fleet.agent(0).progress = refused(fleet.now);
+    fleet.run(60);
+    assert_eq!(outcome(&fleet), RevisionOutcome::Completed);
+    fleet.set_connected([4], True);
+    assert_eq!(fleet.run(10), Completed);
+}
+
+#[test]
+fn download_fails_only_after_it_has_stood_still_for_the_deadline() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("second").run(10);
+    let canary = fleet.having("second")[0];
+    fleet.agent(canary).progress = OfferProgress::Applying;
+    fleet.agent(canary).prerequisites[OfferKind::Packages] = Some(AgentReason::Downloading);
+    for percent in 1..=10 {
+        let now = fleet.now + SignedDuration::from_secs(1);
+        fleet.agent(canary).revision.as_mut().unwrap().record_download(percent, now);
+        assert_eq!(fleet.run(595), RollingOut, "{percent} %");
+    }
+    assert_eq!(fleet.run(10), RolledBack);
+    assert!(fleet.message().starts_with("the download of a package stands at 10%"), "{}", fleet.message());
+}
+
+#[test]
+fn agent_that_stopped_polling_before_the_update_is_replaced_and_fails_nothing() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("second").run(10);
+    let canary = fleet.having("second")[0];
+    fleet.poll(canary);
+    fleet.agent(canary).progress = OfferProgress::Unanswered;
+    fleet.agent(canary).revision.as_mut().unwrap().delivery = Delivery::Awaited;
+    // Three intervals of 30 s.
+    assert_eq!((fleet.run(85), fleet.having("second").len()), (RollingOut, 1));
+    assert_eq!((fleet.run(5), fleet.having("second").len()), (RollingOut, 1));
+    assert_ne!(fleet.having("second"), [canary], "it must not get the update as well if it returns");
+    assert_eq!(fleet.run(300), Completed);
+}
+
+#[test]
+fn silence_passes_no_step_before_a_dead_connection_would_have_been_noticed() {
+    let mut fleet =
+        ScriptedFleet::with(2, &json!({"progressDeadline": "5s", "steps": [{"agents": 1}, {"agents": "100%"}]}));
+    fleet.edit("second").run(10);
+    let canary = fleet.having("second")[0];
+    fleet.agent(canary).progress = OfferProgress::Unanswered;
+    // The server closes such a connection after 30 s + 20 s.
+    assert_eq!((fleet.run(50), fleet.having("second").len()), (RollingOut, 1));
+    assert_eq!(fleet.run(300), Completed);
+}
+
+#[test]
+fn continue_does_not_send_an_untried_revision_to_all_later_members() {
+    let mut fleet = ScriptedFleet::with(1, &json!({}));
+    fleet.forget(0);
+    fleet.edit("bad").run(10);
+    fleet.command(Continue(0)).run(10);
+    (0..20).for_each(|_| fleet.join());
+    assert_eq!((fleet.run(30), fleet.received["bad"].len()), (RolledBack, 1));
+}
