@@ -18,6 +18,7 @@ mod duplicates;
 mod effective_config;
 mod fleets;
 mod gateways;
+mod golden;
 mod harness;
 mod identities;
 mod memory;
