@@ -14,6 +14,7 @@ PROGRAMS := $(shell tests/programs.sh --path)
 export PATH := $(PROGRAMS):$(subst $(PROGRAMS):,,$(PATH))
 # The soft limit is often 1,024, and tests that run at the same time share it.
 RAISE_FILE_LIMIT := ulimit -Sn hard
+SIMULATION := cargo test --locked --profile simulation --test simulation
 
 .PHONY: help
 help: ## List the targets
@@ -31,6 +32,7 @@ check: fmt clippy unit ## Check format and lints, and run the unit tests: the lo
 test: tools fmt ## Run all checks and tests that need no root and no system packages
 	@$(call stage,Fetching and compiling; the first run takes long,$(SIDE_BY_SIDE) programs dist untimed-checks chart)
 	@$(call stage,Unit tests,$(SIDE_BY_SIDE) unit $(BESIDE_UNIT_TESTS))
+	@$(call stage,The simulation,simulation)
 	@$(call stage,Tests with a real API server,integration)
 	@$(call stage,Tests with real agents,e2e)
 	@echo '== make test has passed'
@@ -53,6 +55,7 @@ untimed-checks:
 	@nice $(MAKE) clippy
 	@nice $(MAKE) doc
 	nice cargo test --locked --workspace --no-run
+	nice $(SIMULATION) --no-run
 	@$(MAKE) plugin
 	@$(MAKE) generated
 	@$(MAKE) doctests
@@ -128,6 +131,7 @@ fmt: ## Check the format
 .PHONY: clippy
 clippy: ## Run the linter
 	cargo clippy --locked --workspace --all-targets -- -D warnings
+	cargo clippy --locked --workspace --test simulation -- -D warnings
 
 .PHONY: generated
 generated: ## Check that the generated files are up to date
@@ -147,6 +151,18 @@ export PROPTEST_RNG_SEED ?= 20261129
 .PHONY: unit
 unit: ## Run unit and property tests
 	$(RAISE_FILE_LIMIT) && cargo test --locked --workspace --lib --bins -- $(UNIT_FILTER)
+
+.PHONY: simulation
+simulation: ## Run 200 seeds of the simulation, and those that have failed before
+	$(SIMULATION)
+
+.PHONY: simulate
+simulate: ## Run new seeds of the simulation until one fails (FROM=seed, COUNT=number; SEED=seed: tell its story, LOG=debug)
+ifdef SEED
+	$(SIMULATION) -- --seed $(SEED) $(if $(LOG),--log $(LOG))
+else
+	$(SIMULATION) -- --from $(or $(FROM),$$(date +%s)000) $(if $(COUNT),--count $(COUNT))
+endif
 
 .PHONY: doctests
 doctests: ## Run the examples in the documentation and in the READMEs of the crates

@@ -1,0 +1,282 @@
+//! Makes up a bad day. It depends only on the seed, so a seed keeps its events when the operator changes.
+
+use std::time::Duration;
+
+use rand::{RngExt as _, seq::IndexedRandom as _};
+
+use crate::{Moment, Random, agent::Habit, content::Harm, seconds};
+
+/// The first revision has been rolled out by then, unless its agents are slow.
+pub const FIRST_EVENT: Moment = Duration::from_secs(35);
+
+#[derive(Debug)]
+pub struct Scenario {
+    pub replicas: usize,
+    /// All of them name the same RemoteConfig.
+    pub fleets: usize,
+    /// Whether a younger fleet selects all agents.
+    pub has_catch_all: bool,
+    /// `Rollback` or `Pause`.
+    pub failure_policy: &'static str,
+    pub agents: Vec<Habit>,
+    /// Whether the events wait until the first revision is completed.
+    pub begins_calmly: bool,
+    pub events: Vec<(Moment, Event)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Event {
+    /// A change of the RemoteConfig or its Secret.
+    Edit(Edit),
+    /// What a user does with the fleet that has this number.
+    Fleet(usize, FleetEvent),
+    /// What happens to the agent that has this number.
+    Agent(usize, AgentEvent),
+    Replica(Role, ReplicaEvent),
+    Cluster(ClusterEvent),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Edit {
+    NewVersion(Option<Harm>),
+    /// Returns to the version before. If it has a harm, that version no longer works.
+    Back(Option<Harm>),
+    RightPassword,
+    WrongPassword,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum FleetEvent {
+    Abort,
+    Retry,
+    Continue,
+    Promote,
+    Rotate,
+    Pause(Duration),
+    Freeze(Duration),
+    /// Pins the fleet to its previous revision, or else to the current one.
+    Undo(Duration),
+    ClearStatus,
+    /// Deletes the fleet, and creates it again after this time.
+    Recreate(Duration),
+    DeleteRevisionSecret,
+    DeleteHistorySecret,
+    /// All members leave for good, and their objects are deleted. New ones come after this time.
+    ScaleToZero(Duration),
+    /// Agents join.
+    Grow(usize),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum AgentEvent {
+    Reconnect,
+    /// Its process is killed, and starts again after this time.
+    Crash(Duration),
+    /// Its machine restarts. The server still has the old connection.
+    Reboot,
+    /// It restarts with an empty disk.
+    LoseState,
+    /// It restarts with the state that it had before its last update.
+    ReturnToSnapshot,
+    /// It restarts without its files, but remembers that it has applied them.
+    LoseFiles,
+    Unhealthy(Duration),
+    /// Its health changes every few seconds.
+    Flap(Duration),
+    DeleteObject,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Role {
+    Leader,
+    Follower,
+}
+
+/// Each lasts for its duration.
+#[derive(Clone, Copy, Debug)]
+pub enum ReplicaEvent {
+    Kill(Duration),
+    Terminate(Duration),
+    /// The process gets no CPU time.
+    Stall(Duration),
+    CutFromReplicas(Duration),
+    CutFromApiServer(Duration),
+    CutFromBoth(Duration),
+    /// Its requests work, but its watches deliver nothing.
+    DelayWatches(Duration),
+}
+
+impl ReplicaEvent {
+    pub fn duration(self) -> Duration {
+        let (Self::Kill(time)
+        | Self::Terminate(time)
+        | Self::Stall(time)
+        | Self::CutFromReplicas(time)
+        | Self::CutFromApiServer(time)
+        | Self::CutFromBoth(time)
+        | Self::DelayWatches(time)) = self;
+        time
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum ClusterEvent {
+    ApiFault(ApiFault, Duration),
+    /// All watches get status 410.
+    Compact,
+    DeleteLeases,
+    /// The RemoteConfig is deleted, and created again after this time.
+    RecreateRemoteConfig(Duration),
+    /// A backup of this moment is restored into a new cluster.
+    Restore(Backup),
+    /// etcd returns to its state of this long ago.
+    RestoreEtcd(Duration),
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Backup {
+    WithStatus,
+    WithoutStatus,
+}
+
+/// What the API server does with half of all requests.
+#[derive(Clone, Copy, Debug)]
+pub enum ApiFault {
+    Slow,
+    Conflict,
+    TooManyRequests,
+    InternalError,
+    LoseResponse,
+}
+
+/// Makes up one event of a kind.
+type EventKind = fn(&mut Random, &Scenario) -> Event;
+
+impl Scenario {
+    pub fn new(seed: u64, random: &mut Random) -> Self {
+        let fleets = *[1, 1, 1, 1, 1, 2, 2, 7].choose(random).unwrap();
+        let agents = if fleets == 7 { 7 } else { fleets * random.random_range(2..=5) };
+        let habits = some_of(&Habit::ALL, random);
+        let mut scenario = Self {
+            replicas: *[1, 2, 2, 2, 3].choose(random).unwrap(),
+            fleets,
+            has_catch_all: random.random_bool(0.15),
+            failure_policy: if random.random_bool(0.25) { "Pause" } else { "Rollback" },
+            agents: (0..agents).map(|_| *habits.choose(random).unwrap()).collect(),
+            begins_calmly: !seed.is_multiple_of(5),
+            events: Vec::new(),
+        };
+        // With all kinds in each seed, they would hide each other.
+        let kinds =
+            some_of::<EventKind>(&[command, hold, loss, members, agent, agent, replica, replica, cluster], random);
+        let mut now = FIRST_EVENT;
+        for _ in 0..random.random_range(1..=4) {
+            scenario.events.push((now, edit(random)));
+            let until_next = between(3, 40, random);
+            for _ in 0..random.random_range(0..=4) {
+                // A fault matters most just before an edit, and during its first step.
+                let latest = if random.random_bool(0.5) { seconds(12) } else { until_next + seconds(4) };
+                let time = now.saturating_sub(seconds(4)) + random.random_range(Duration::ZERO..latest);
+                scenario.events.push((time, kinds.choose(random).unwrap()(random, &scenario)));
+            }
+            now += until_next;
+        }
+        scenario.events.sort_by_key(|(time, _)| *time);
+        scenario
+    }
+}
+
+/// Returns at least one of the items.
+fn some_of<T: Copy>(items: &[T], random: &mut Random) -> Vec<T> {
+    let amount = random.random_range(1..=items.len());
+    items.sample(random, amount).copied().collect()
+}
+
+fn one_of<T: Copy, const N: usize>(items: [T; N], random: &mut Random) -> T {
+    *items.choose(random).unwrap()
+}
+
+/// Takes seconds.
+pub fn between(shortest: u64, longest: u64, random: &mut Random) -> Duration {
+    Duration::from_millis(random.random_range(shortest * 1_000..=longest * 1_000))
+}
+
+fn edit(random: &mut Random) -> Event {
+    let harm = Some(one_of([Harm::Refused, Harm::Unhealthy, Harm::CrashLoop, Harm::Exit], random));
+    Event::Edit(match random.random_range(0..20) {
+        0..6 => Edit::NewVersion(None),
+        6..14 => Edit::NewVersion(harm),
+        14 => Edit::Back(None),
+        15..17 => Edit::Back(harm),
+        17..19 => Edit::RightPassword,
+        _ => Edit::WrongPassword,
+    })
+}
+
+fn for_fleet<const N: usize>(events: [FleetEvent; N], random: &mut Random, scenario: &Scenario) -> Event {
+    Event::Fleet(random.random_range(0..scenario.fleets), one_of(events, random))
+}
+
+fn command(random: &mut Random, scenario: &Scenario) -> Event {
+    use FleetEvent::{Abort, Continue, Promote, Retry, Rotate};
+    for_fleet([Abort, Retry, Continue, Promote, Rotate], random, scenario)
+}
+
+fn hold(random: &mut Random, scenario: &Scenario) -> Event {
+    use FleetEvent::{Freeze, Pause, Rotate, Undo};
+    let time = between(5, 60, random);
+    for_fleet([Pause(time), Pause(time), Freeze(time), Undo(time), Rotate], random, scenario)
+}
+
+fn loss(random: &mut Random, scenario: &Scenario) -> Event {
+    use FleetEvent::{ClearStatus, DeleteHistorySecret, DeleteRevisionSecret, Recreate};
+    let time = between(0, 10, random);
+    for_fleet([ClearStatus, Recreate(time), DeleteRevisionSecret, DeleteHistorySecret], random, scenario)
+}
+
+fn members(random: &mut Random, scenario: &Scenario) -> Event {
+    use FleetEvent::{Grow, ScaleToZero};
+    let time = between(10, 30, random);
+    for_fleet([Grow(1), Grow(4), ScaleToZero(time)], random, scenario)
+}
+
+fn agent(random: &mut Random, scenario: &Scenario) -> Event {
+    use AgentEvent::{Crash, DeleteObject, Flap, LoseFiles, LoseState, Reboot, Reconnect, ReturnToSnapshot, Unhealthy};
+    let time = between(1, 50, random);
+    let events = [
+        Reconnect,
+        Crash(seconds(1)),
+        Crash(time),
+        Reboot,
+        LoseState,
+        ReturnToSnapshot,
+        LoseFiles,
+        Unhealthy(time),
+        Flap(time),
+        DeleteObject,
+    ];
+    Event::Agent(random.random_range(0..scenario.agents.len()), one_of(events, random))
+}
+
+fn replica(random: &mut Random, _: &Scenario) -> Event {
+    use ReplicaEvent::{CutFromApiServer, CutFromBoth, CutFromReplicas, DelayWatches, Kill, Stall, Terminate};
+    let event =
+        one_of([Kill, Kill, Terminate, Stall, CutFromReplicas, CutFromApiServer, CutFromBoth, DelayWatches], random);
+    Event::Replica(one_of([Role::Leader, Role::Follower], random), event(between(1, 40, random)))
+}
+
+fn cluster(random: &mut Random, _: &Scenario) -> Event {
+    use ApiFault::{Conflict, InternalError, LoseResponse, Slow, TooManyRequests};
+    let time = between(2, 30, random);
+    Event::Cluster(match random.random_range(0..12) {
+        0..5 => {
+            ClusterEvent::ApiFault(one_of([Slow, Conflict, TooManyRequests, InternalError, LoseResponse], random), time)
+        }
+        5 => ClusterEvent::Compact,
+        6 => ClusterEvent::DeleteLeases,
+        7 => ClusterEvent::RecreateRemoteConfig(time),
+        8 => ClusterEvent::Restore(Backup::WithStatus),
+        9 | 10 => ClusterEvent::Restore(Backup::WithoutStatus),
+        _ => ClusterEvent::RestoreEtcd(time),
+    })
+}
