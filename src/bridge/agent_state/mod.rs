@@ -34,7 +34,7 @@ use opamp::{
 };
 use opamp_operator_api::{agent::AgentStatus, reasons::AgentReason};
 use opamp_operator_core::{
-    agent_facts::{AgentFacts, RevisionFacts},
+    agent_facts::{AgentFacts, Delivery, RevisionFacts},
     agent_summary::{AgentSummary, RequestsSummary},
     fleets::{FleetEntry, Received},
     rollout::progress::OfferProgress,
@@ -423,8 +423,13 @@ pub fn received<'a>(
     let Some(revision) = &facts.revision else { return Received::Nothing };
     let offered = assignment.files().and_then(|files| files.offer_hash());
     let has_files = offered.is_some() && offered == session.last_sent(OfferKind::RemoteConfig);
-    // An update of packages or settings has the same files as the revision before.
-    let was_sent = has_files && !facts.awaits_delivery();
+    let was_sent = match revision.delivery {
+        Delivery::Awaited => false,
+        // Perhaps only its packages or settings.
+        Delivery::Sent => true,
+        // An object does not say what was sent.
+        Delivery::NotNeeded => has_files,
+    };
     if was_sent || has_answered(facts) {
         Received::Delivered(&revision.hash)
     } else {

@@ -341,3 +341,24 @@ async fn late_object_says_when_the_installation_has_ended() {
     let revision = replica.status(installer.agent.uid).revision.unwrap();
     assert_eq!(revision.disturbed_at.map(|time| time.0.as_second()), Some(installed_at));
 }
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_was_sent_its_packages_keeps_the_update_when_the_rollout_stops() {
+    let replica = Replica::alone(edge(&["1"]));
+    let mut installer = Installer::up_to_date(&replica).await;
+    let offer = only_packages(installer.change(&replica, &["1", "2"]).await);
+
+    let mut fleets = edge(&["1", "2"]);
+    let Offering::Revisions(revisions) = &mut fleets[0].offering else { panic!("revisions") };
+    revisions.current = edge(&["1"])[0].revisions().next().cloned();
+    revisions.attempt = Some(Arc::new(RolloutAttempt {
+        rollout_epoch: 2,
+        started_at: opamp_server::now().wall,
+        step: 1,
+        order: AgentOrder::default(),
+        is_stopped: true,
+    }));
+    replica.publish(fleets);
+    replica.settled().await;
+    assert_eq!(text(&installer.report(&offer, "", State::Installed)).as_deref(), Some("2"));
+}
