@@ -124,6 +124,8 @@ pub struct Activity {
     pub received: Option<Content>,
     /// The configuration that has made it exit.
     pub killed_by: Option<Content>,
+    /// Whether it has got a new instance UID. To the operator, the agent with the old one never returns.
+    pub is_renamed: bool,
 }
 
 impl Agent {
@@ -263,6 +265,7 @@ impl Agent {
         }
         for message in self.read(now, random) {
             tracing::trace!("{:?}: {} receives {message:?}", now, self.name);
+            activity.is_renamed |= message.agent_identification.is_some();
             self.follow_flags(&message);
             if let Some(offer) = &message.remote_config {
                 activity.received = self.take_offer(offer, harms, now).or(activity.received);

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use crate::{
     Moment, Random, TICK,
     agent::Agent,
-    cluster::{Cluster, FLEETS, REMOTE_CONFIG, REMOTE_CONFIGS, fleet_name},
+    cluster::{Cluster, FLEETS, PROGRESS_DEADLINE, REMOTE_CONFIG, REMOTE_CONFIGS, fleet_name},
     content::{Content, Harm, Harms},
     network::{ApiLink, ReplicaNetwork, Socket, SocketEnd},
     promises::{Outage, Promises, Truth},
@@ -257,6 +257,9 @@ impl<'a> World<'a> {
             let activity = self.agents[number].tick(&self.harms, self.now, &mut self.random);
             if let Some(socket) = activity.opened {
                 self.balance(socket);
+            }
+            if activity.is_renamed {
+                self.promises.note_trouble(number, self.now..self.now + PROGRESS_DEADLINE);
             }
             if let Some(content) = activity.killed_by {
                 self.promises.note_exit(number, content, self.now);
