@@ -1265,7 +1265,7 @@ spec:
                         type: integer
                       lost:
                         description: |-
-                          Agents that have disappeared from this step while the leader changed.
+                          Agents that this step has lost in a change of leader or a restore.
                           They are pending, and fail unless they return within
                           `progressDeadline`, or 90 seconds if that is longer.
                         format: int64
@@ -1317,6 +1317,12 @@ spec:
                       What the leader tells the other replicas, and the next leader. Do not
                       depend on it; any version of the operator may change it.
                     properties:
+                      abortedContent:
+                        description: |-
+                          Identifies the edit that a user has aborted, whatever the values of its
+                          Secrets are. New values do not start it again.
+                        maxLength: 10
+                        type: string
                       attemptEpoch:
                         description: |-
                           The `epoch` at the start of this attempt. It is 0 after the content has

@@ -312,6 +312,11 @@ pub struct RolloutProtocol {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 10))]
     pub set_aside: Option<String>,
+    /// Identifies the edit that a user has aborted, whatever the values of its
+    /// Secrets are. New values do not start it again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 10))]
+    pub aborted_content: Option<String>,
     /// The object whose edit has failed in another fleet while this one waited.
     /// The first step then waits until the edit succeeds somewhere.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -405,7 +410,7 @@ pub struct RolloutCounts {
     /// Agents on which the update has failed.
     #[schemars(range(min = 0))]
     pub failed: i64,
-    /// Agents that have disappeared from this step while the leader changed.
+    /// Agents that this step has lost in a change of leader or a restore.
     /// They are pending, and fail unless they return within
     /// `progressDeadline`, or 90 seconds if that is longer.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -413,7 +418,7 @@ pub struct RolloutCounts {
     pub lost: i64,
 }
 
-/// A user's command, such as `retry-77aa0e1944-14` or `continue-77aa0e1944-14.2`. It names its revision and attempt,
+/// A user's command, such as `retry-77aa0e1944-1798445014` or `continue-77aa0e1944-1798445014.2`. It names its revision and attempt,
 /// so it can stay on the fleet, in Git and in backups.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct RolloutCommand {
@@ -557,13 +562,13 @@ mod tests {
     #[test]
     fn rollout_commands_name_their_revision_and_attempt() {
         for (text, verb) in [
-            ("continue-77aa0e1944-14.2", RolloutVerb::Continue(2)),
-            ("promote-77aa0e1944-14", RolloutVerb::Promote),
-            ("abort-77aa0e1944-14", RolloutVerb::Abort),
-            ("retry-77aa0e1944-14", RolloutVerb::Retry),
-            ("rotate-77aa0e1944-14", RolloutVerb::Rotate),
+            ("continue-77aa0e1944-1798445014.2", RolloutVerb::Continue(2)),
+            ("promote-77aa0e1944-1798445014", RolloutVerb::Promote),
+            ("abort-77aa0e1944-1798445014", RolloutVerb::Abort),
+            ("retry-77aa0e1944-1798445014", RolloutVerb::Retry),
+            ("rotate-77aa0e1944-1798445014", RolloutVerb::Rotate),
         ] {
-            let command = RolloutCommand { verb, attempt: "77aa0e1944-14".into() };
+            let command = RolloutCommand { verb, attempt: "77aa0e1944-1798445014".into() };
             assert_eq!((command.to_string(), text.parse()), (text.to_owned(), Ok(command)));
         }
         for text in ["", "retry", "retry-", "promote-3", "retry--3", "continue-77-14", "abort-77-14.2", "undo-77-14"] {

@@ -92,7 +92,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     let history = history::observe(&fleet, &mut inputs, &context.replica).await?;
     let key = &inputs.object;
 
-    if let Some(restored) = history.history().and_then(|history| history.restore(&fleet)) {
+    if let Some(restored) = history.history().and_then(|history| history.restore(&fleet, opamp_server::now().wall)) {
         return history::restore(&fleet, &restored, &context).await;
     }
     // Changed inputs take seconds to settle and to compile, and a rollback does not need them.

@@ -11,7 +11,7 @@ fn rolling(phase: &str, reason: &str) -> AgentFleet {
     let mut fleet = fleet(reason);
     let status = fleet.status.as_mut().unwrap();
     let rollout = json!({
-        "phase": phase, "attempt": "77aa0e1944-14", "step": 3, "steps": 5,
+        "phase": phase, "attempt": "77aa0e1944-1798445014", "step": 3, "steps": 5,
         "stepStartedAt": "2027-01-01T00:00:00Z",
         "agents": {"affected": 412, "given": 42, "succeeded": 38, "pending": 4, "failed": 0},
     });
@@ -30,11 +30,11 @@ fn text(patch: Result<Value>) -> String {
 
 #[test]
 fn command_names_the_attempt_or_says_why_it_has_no_effect() {
-    assert_contains(&text(continue_step(&rolling("Halted", ""))), &["continue-77aa0e1944-14.3"]);
+    assert_contains(&text(continue_step(&rolling("Halted", ""))), &["continue-77aa0e1944-1798445014.3"]);
     for (phase, paused, verb, expected) in [
-        ("Progressing", true, RolloutVerb::Abort, "abort-77aa0e1944-14"),
+        ("Progressing", true, RolloutVerb::Abort, "abort-77aa0e1944-1798445014"),
         ("Progressing", true, RolloutVerb::Promote, "rollout resume edge -n shops"),
-        ("RolledBack", false, RolloutVerb::Retry, "retry-77aa0e1944-14"),
+        ("RolledBack", false, RolloutVerb::Retry, "retry-77aa0e1944-1798445014"),
         ("RolledBack", false, RolloutVerb::Continue(3), "already rolled back"),
         ("Completed", false, RolloutVerb::Abort, "no rollout in progress"),
     ] {
@@ -63,10 +63,10 @@ fn undo_chooses_the_completed_revision_before_the_last_change() {
 fn status_does_not_report_a_failure_that_the_user_has_just_answered() {
     let failure = Some(ExitCode::FAILURE);
     for (command, expected) in [
-        ("retry-77aa0e1944-14", None),
-        ("continue-77aa0e1944-14.3", None),
+        ("retry-77aa0e1944-1798445014", None),
+        ("continue-77aa0e1944-1798445014.3", None),
         ("retry-77aa0e1944-9", failure),
-        ("continue-77aa0e1944-14.1", failure),
+        ("continue-77aa0e1944-1798445014.1", failure),
     ] {
         let mut fleet = rolling("Halted", "RolloutHalted");
         fleet.metadata.annotations = Some([(ROLLOUT_ANNOTATION.into(), command.into())].into());

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::{ByteString, api::core::v1::Secret};
+use jiff::Timestamp;
+use k8s_openapi::{ByteString, api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::Time};
 use kube_core::ResourceExt as _;
 use opamp_operator_api::{
     agent_fleet::{AgentFleet, AgentFleetStatus},
@@ -36,9 +37,12 @@ impl FleetHistory {
     pub fn of(status: &AgentFleetStatus) -> Option<Self> {
         let mut rollout = status.rollout.clone()?;
         rollout.internal.leader_since = None;
-        // These change all the time, and the members tell them again.
+        // The members tell their results again, except those that the update has killed. So the number must stay.
         if rollout.phase == RolloutPhase::Progressing {
-            rollout.agents = RolloutCounts::default();
+            let RolloutCounts { given, succeeded, .. } = rollout.agents;
+            let expected = if succeeded < given { given } else { 0 };
+            rollout.agents =
+                RolloutCounts { affected: expected, given: expected, pending: expected, ..RolloutCounts::default() };
         }
         let has_stopped = matches!(rollout.phase, RolloutPhase::Halted | RolloutPhase::RolledBack);
         let has_own_failures = has_stopped && rollout.agents.affected > 0;
@@ -81,13 +85,18 @@ impl FleetHistory {
 
     /// Returns the status to continue from, if the history has a later decision than the status of the fleet.
     #[must_use]
-    pub fn restore(&self, fleet: &AgentFleet) -> Option<AgentFleetStatus> {
+    pub fn restore(&self, fleet: &AgentFleet, now: Timestamp) -> Option<AgentFleetStatus> {
         let status = fleet.status.clone().unwrap_or_default();
         if epoch(&self.0) <= epoch(&status) {
             return None;
         }
         // No condition describes this state yet.
-        Some(AgentFleetStatus { observed_generation: -1, ..self.0.clone() })
+        let mut restored = AgentFleetStatus { observed_generation: -1, ..self.0.clone() };
+        // The members need time to return.
+        if let Some(rollout) = restored.rollout.as_mut().filter(|it| it.phase == RolloutPhase::Progressing) {
+            rollout.step_started_at = Some(Time(now));
+        }
+        Some(restored)
     }
 }
 
@@ -166,7 +175,7 @@ mod tests {
             ("the same decision", status("RolledBack", 7, 0), false),
             ("a later decision", status("Progressing", 8, 0), false),
         ] {
-            let restored = stored.history().unwrap().restore(&fleet(&status));
+            let restored = stored.history().unwrap().restore(&fleet(&status), Timestamp::UNIX_EPOCH);
             let phase = restored.and_then(|status| status.rollout).map(|rollout| rollout.phase);
             assert_eq!(phase, expected.then_some(RolloutPhase::RolledBack), "{case}");
         }

@@ -24,6 +24,7 @@ use super::{
     references::ResolvedReferences,
     revision::{MAX_ENTRIES, Revision, RevisionEntry, SecretContent},
     revision_secret::PackedRevision,
+    rotation::content_hash,
     secret_redactor::SecretRedactor,
     validation::{
         collector_config::{Warning, find_undefined},
@@ -132,6 +133,8 @@ impl NamedInputs {
 pub struct Compiled {
     /// The revision, ready to be stored in a Secret.
     pub revision: PackedRevision,
+    /// A short hash that stays the same if only the values of Secrets change.
+    pub content: String,
     /// All parts except the files. The credentials that they refer to must be stored before the revision is offered.
     pub without_files: Revision,
     /// The texts from Secrets that the fleet redacts even after this revision is gone.
@@ -203,7 +206,9 @@ pub fn seal(revision: Revision, warnings: Vec<Warning>) -> CompilationResult {
     }
     let packed = revision.pack().map_err(|error| vec![(FleetReason::TooLarge, error.to_string())])?;
     let secrets = texts_to_remember(&SecretRedactor::of(&revision));
-    Ok(Compiled { revision: packed, without_files: Revision { entries: Vec::new(), ..revision }, secrets, warnings })
+    let content = content_hash(&revision);
+    let without_files = Revision { entries: Vec::new(), ..revision };
+    Ok(Compiled { revision: packed, content, without_files, secrets, warnings })
 }
 
 fn compile_files(

@@ -53,6 +53,19 @@ pub fn rotated(revision: &LoadedRevision, found: &ResolvedReferences) -> Revisio
     rotated
 }
 
+/// Returns a short hash that a rotation does not change.
+pub(super) fn content_hash(revision: &Revision) -> String {
+    let mut content = revision.clone();
+    let values = content.entries.iter_mut().flat_map(|entry| entry.values.values_mut());
+    for value in values.filter(|value| value.secret.is_some()) {
+        value.text.clear();
+    }
+    if let Some(settings) = &mut content.opamp {
+        settings.copy_own_headers(|_| Some(String::new()));
+    }
+    content.hash().short()
+}
+
 fn values(revision: &LoadedRevision) -> impl Iterator<Item = &RevisionValue> {
     revision.entries().flat_map(|entry| entry.values.values())
 }

@@ -131,7 +131,9 @@ impl<'a> Story<'a> {
         let lost = self.rollout.agents.lost;
         let cause = match agents.unknown {
             Some(unknown) => format!("the state of {unknown} of {} agents is unknown", agents.matched),
-            None if lost > 0 => format!("{lost} agents of the step have not returned since the leader changed"),
+            None if lost > 0 => {
+                format!("{lost} agents of the step have not returned since a change of leader or a restore")
+            }
             None => "the fleet may have agents whose state is unknown".into(),
         };
         if self.rollout.phase == RolloutPhase::Completed {
@@ -144,7 +146,7 @@ impl<'a> Story<'a> {
         let remedy = format!("Fix the configuration, or retry: {}", self.command(RolloutVerb::Retry));
         if self.rollout.phase == RolloutPhase::Completed {
             let failed = failed_revision_aside(self.fleet, self.status).unwrap_or_default();
-            return format!("revision {failed} has failed earlier, so the agents run {}. {remedy}", self.revision());
+            return format!("revision {failed} was stopped earlier, so the agents run {}. {remedy}", self.revision());
         }
         let consequence = match &self.status.current_revision {
             Some(current) if self.rollout.phase == RolloutPhase::RolledBack => {

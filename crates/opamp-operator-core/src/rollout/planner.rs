@@ -36,6 +36,8 @@ use crate::{
 pub struct RolloutInputs<'a> {
     /// The complete hash of the revision that the spec asks for. `None` if the inputs are invalid or unreadable.
     pub wanted: Option<&'a str>,
+    /// Identifies this revision apart from the values of its Secrets. `None` if it is pinned.
+    pub content: Option<&'a str>,
     /// The commit that this revision comes from.
     pub commit: Option<&'a str>,
     /// The complete hash of the current revision with the present values of its Secrets, if a user has asked for it.
@@ -66,6 +68,7 @@ impl<'a> RolloutInputs<'a> {
     pub fn new(members: &'a [Arc<AgentFacts>], news: &'a News, leading_since: Timestamp) -> Self {
         Self {
             wanted: None,
+            content: None,
             commit: None,
             rotated: None,
             has_present_values: false,
@@ -118,6 +121,7 @@ pub struct RolloutPlan {
 pub fn advance(fleet: &AgentFleet, inputs: RolloutInputs<'_>, now: Timestamp) -> RolloutPlan {
     let mut planner = Planner { fleet, inputs, now, rollout: Rollout::of(fleet, now), deadline: None };
     planner.follow_evidence();
+    planner.follow_abort();
     planner.follow_edit();
     planner.follow_secrets();
     planner.follow_command();
@@ -149,6 +153,22 @@ impl Planner<'_> {
 
     fn evidence(&self) -> Evidence {
         Evidence::for_revision(self.rollout.status.current_revision.as_deref(), self.inputs.members, self.now)
+    }
+
+    /// Sets an aborted edit aside when it returns with new values of its Secrets.
+    fn follow_abort(&mut self) {
+        let Some((wanted, content)) = self.inputs.wanted.map(history::short).zip(self.inputs.content) else { return };
+        let is_update = wanted == self.rollout.update();
+        let is_current = self.rollout.status.current_revision.as_deref() == Some(wanted);
+        let is_aborted = history::outcome(&self.rollout.status) == Some(RevisionOutcome::Aborted);
+        let protocol = &mut self.rollout.state.internal;
+        if is_update && is_aborted {
+            protocol.aborted_content = Some(content.into());
+        } else if is_update || is_current || protocol.aborted_content.as_deref() != Some(content) {
+            protocol.aborted_content = None;
+        } else {
+            protocol.set_aside = Some(wanted.into());
+        }
     }
 
     fn follow_edit(&mut self) {
@@ -225,11 +245,15 @@ impl Planner<'_> {
     }
 
     fn retry(&mut self) {
-        if self.rollout.state.phase != RolloutPhase::Completed {
+        // Secrets have been rotated in between, so the revision that the user means is not the update.
+        let is_other_revision = match self.rollout.state.phase {
+            RolloutPhase::Completed => true,
+            _ => self.rollout.state.internal.set_aside.is_some() && !self.rollout.is_rotation(),
+        };
+        if !is_other_revision {
             self.rollout.retry();
             return;
         }
-        // Rotated Secrets have been rolled out in between, so the failed revision is no longer the update.
         let Some(wanted) = self.inputs.wanted else { return };
         self.start(wanted, RolloutPace::Stepwise);
         self.rollout.mark_retry();

@@ -29,7 +29,8 @@ use crate::{
 const NEWS_DELAY: Duration = Duration::from_secs(5);
 
 /// Why lost agents have failed. Nobody knows their names, so `status.failures` cannot list them.
-pub(super) const LOST_MESSAGE: &str = "agents have not returned since the operator's leader changed";
+pub(super) const LOST_MESSAGE: &str =
+    "agents have not returned since the operator's leader changed, or since a restore";
 
 /// The verdicts of all agents in a step.
 #[derive(Default)]

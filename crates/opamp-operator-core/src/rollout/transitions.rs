@@ -91,11 +91,12 @@ impl<'a> Rollout<'a> {
             selector: steps.first().and_then(|step| step.selector.clone()),
             trigger: self.state.internal.trigger,
             set_aside: self.state.internal.set_aside.take(),
+            aborted_content: self.state.internal.aborted_content.take(),
             ..RolloutProtocol::default()
         };
         self.state = RolloutStatus {
             phase: RolloutPhase::Progressing,
-            attempt: format!("{}-{epoch}", self.update()),
+            attempt: self.attempt_name(epoch),
             steps: steps.len(),
             pace,
             started_at: Some(Time(self.now)),
@@ -211,7 +212,7 @@ impl<'a> Rollout<'a> {
         history::set_update(&mut self.status, hash, None, self.now);
         let epoch = self.next_epoch();
         self.state = RolloutStatus {
-            attempt: format!("{}-{epoch}", self.update()),
+            attempt: self.attempt_name(epoch),
             started_at: Some(Time(self.now)),
             // Without an attempt epoch, replicas write only the status of the agents that had the update.
             internal: RolloutProtocol { epoch, ..RolloutProtocol::default() },
@@ -263,6 +264,11 @@ impl<'a> Rollout<'a> {
         self.state.internal.threshold = threshold.to_string();
         self.state.internal.target_threshold = None;
         self.state.internal.epoch = self.next_epoch();
+    }
+
+    /// The epoch alone would repeat after a restore of an older backup, and an old command would fit again.
+    fn attempt_name(&self, epoch: i64) -> String {
+        format!("{}-{}", self.update(), self.now.as_second().saturating_add(epoch))
     }
 
     fn next_epoch(&self) -> i64 {

@@ -124,10 +124,12 @@ pub fn plan(
     }
     let previous = fleet.status.clone().unwrap_or_default();
     let wanted = wanted_revision(fleet, &previous, observed);
+    let unpinned = if fleet.spec.revision.is_none() { observed.inputs.as_ref().ok() } else { None };
     let rotated = observed.rotated.and_then(|result| result.as_ref().ok());
     let rotated_hash = rotated.map(|compiled| compiled.revision.hash().to_string());
     let inputs = RolloutInputs {
         wanted: wanted.as_deref().ok(),
+        content: unpinned.map(|compiled| compiled.content.as_str()),
         commit: observed.commit,
         rotated: rotated_hash.as_deref(),
         has_present_values: previous.current_revision.as_ref().is_some_and(|it| has_present_values(it, observed)),

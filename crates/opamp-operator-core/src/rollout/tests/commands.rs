@@ -4,13 +4,18 @@ use kube_core::ResourceExt as _;
 use opamp_operator_api::{
     condition::ConditionStatus::False,
     freeze::FREEZE_ANNOTATION,
-    reasons::FleetReason::{Completed, FailedInOtherFleets, Frozen, Paused, RolledBack, RollingOut, RolloutHalted},
-    rollout::RolloutVerb::{Continue, Promote, Retry, Rotate},
+    reasons::FleetReason::{
+        Completed, FailedInOtherFleets, Frozen, Paused, RolledBack, RollingOut, RolloutAborted, RolloutHalted,
+    },
+    rollout::RolloutVerb::{Abort, Continue, Promote, Retry, Rotate},
 };
 use serde_json::json;
 
 use super::fleet::ScriptedFleet;
-use crate::rollout::{history, shared_edit::Hold};
+use crate::{
+    fleets::history_secret::FleetHistory,
+    rollout::{history, shared_edit::Hold},
+};
 
 #[test]
 fn old_promotion_does_not_apply_to_another_revision_with_the_same_number() {
@@ -124,4 +129,45 @@ fn revision_stays_a_target_of_undo_if_an_edit_interrupts_the_way_back_from_it() 
     fleet.edit("first").run(10);
     fleet.edit("third").run(600);
     assert_eq!(history::previous(fleet.status()).map(|record| &*record.hash), Some("second"));
+}
+
+#[test]
+fn new_value_of_a_secret_does_not_start_an_aborted_edit() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("second").run(10);
+    fleet.command(Abort).run(10);
+    assert_eq!(fleet.edit("second+1").run(600), RolloutAborted);
+    fleet.rotated = Some("first+1");
+    fleet.command(Rotate).run(600);
+    assert_eq!((fleet.edit("second+2").run(600), fleet.having("first+1").len()), (RolledBack, 20));
+    assert_eq!((fleet.command(Retry).run(600), fleet.having("second+2").len()), (Completed, 20));
+}
+
+#[test]
+fn retry_of_an_aborted_edit_has_the_present_values_of_its_secrets() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("second").run(10);
+    fleet.command(Abort).run(10);
+    fleet.edit("second+1").run(10);
+    assert_eq!((fleet.command(Retry).run(600), fleet.having("second+1").len()), (Completed, 20));
+}
+
+#[test]
+fn old_promotion_does_not_apply_to_the_same_edit_after_a_restore() {
+    let [mut before, mut after] = [ScriptedFleet::twenty(), ScriptedFleet::twenty()];
+    before.edit("bad").run(5);
+    before.command(Promote);
+    after.wait(3_600).fleet.metadata.annotations = before.fleet.metadata.annotations;
+    assert_eq!((after.edit("bad").run(60), after.received["bad"].len()), (RolledBack, 1));
+}
+
+#[test]
+fn restored_step_still_waits_for_an_agent_that_the_update_has_killed() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("second").run(10);
+    let history = FleetHistory::of(fleet.status()).unwrap();
+    fleet.forget(fleet.having("second")[0]);
+    fleet.fleet.status = None;
+    fleet.fleet.status = history.restore(&fleet.fleet, fleet.now);
+    assert_eq!((fleet.run(900), fleet.having("first").len()), (RolledBack, 19));
 }

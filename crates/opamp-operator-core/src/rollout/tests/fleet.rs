@@ -227,6 +227,8 @@ impl ScriptedFleet {
         });
         let inputs = RolloutInputs {
             wanted: self.wanted,
+            // What follows a `+` stands for the values of Secrets.
+            content: self.wanted.and_then(|wanted| wanted.split('+').next()),
             commit: self.commit,
             rotated: self.rotated,
             has_present_values: self.rotated.is_none(),
