@@ -355,7 +355,8 @@ impl Promises {
     /// Call it before the Secret is deleted.
     pub fn note_deleted_history(&mut self, fleet: usize, now: Moment) {
         let fleet = &mut self.fleets[fleet];
-        if fleet.rollout().is_none() {
+        // The status may have been dropped in this very tick.
+        if fleet.rollout().is_none() || fleet.edited_at == now {
             story::tell(format!("{} loses its history before it has its status again", fleet.name()));
             fleet.forgot_at = Some(now);
             fleet.has_good_revision = false;

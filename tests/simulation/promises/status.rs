@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use opamp_operator_api::{agent_fleet::RevisionOutcome, rollout::RolloutPhase};
 
 use super::{FleetRecord, Outage, Promises, Truth};
-use crate::{Moment, cluster::PROGRESS_DEADLINE, seconds};
+use crate::{Moment, cluster::PROGRESS_DEADLINE, seconds, agent::{Agent, Habit}};
 
 /// The status is true within this time.
 const NEWS_DELAY: Duration = Duration::from_secs(5);
@@ -30,6 +30,11 @@ impl Promises {
         if fleet.attempts.last().is_none_or(|(last, ..)| *last != attempt) {
             check_attempt_was_asked_for(fleet)?;
             fleet.attempts.push((attempt, fleet.update, truth.now));
+        }
+        // The soaks here are shorter than the time in which a dead WebSocket is noticed.
+        let is_unnoticed = |agent: &Agent| agent.habit != Habit::Polls && agent.is_not_missed_yet(truth.now);
+        if phase == RolloutPhase::Completed && truth.members(number).any(|(_, agent)| is_unnoticed(agent)) {
+            fleet.forced.extend(fleet.update);
         }
         let has_stopped = matches!(phase, RolloutPhase::Halted | RolloutPhase::RolledBack);
         if has_stopped && before.is_some_and(|(phase, _)| phase == RolloutPhase::Progressing) {
