@@ -20,7 +20,17 @@ use opamp_operator_core::{
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use serde_json::{Value, json};
 
-use crate::{Moment, Random, TICK, agent::{Agent, Habit}, cluster::{Cluster, FLEETS, PROGRESS_DEADLINE, REMOTE_CONFIG, REMOTE_CONFIGS, fleet_name}, content::{Content, Harm, Harms}, network::{ApiLink, ReplicaNetwork, Socket, SocketEnd}, promises::{Outage, Promises, Truth}, replica::Replica, scenario::{AgentEvent, ClusterEvent, Edit, Event, FIRST_EVENT, FleetEvent, ReplicaEvent, Role, Scenario, between}, seconds, story, wall};
+use crate::{
+    Moment, Random, TICK,
+    agent::{Agent, Habit},
+    cluster::{Cluster, FLEETS, PROGRESS_DEADLINE, REMOTE_CONFIG, REMOTE_CONFIGS, fleet_name},
+    content::{Content, Harm, Harms},
+    network::{ApiLink, ReplicaNetwork, Socket, SocketEnd},
+    promises::{Outage, Promises, Truth},
+    replica::Replica,
+    scenario::{AgentEvent, ClusterEvent, Edit, Event, FIRST_EVENT, FleetEvent, ReplicaEvent, Role, Scenario, between},
+    seconds, story, wall,
+};
 
 /// How long the fleets may take to settle: several progress deadlines, and the longest delay between retries.
 const SETTLE_LIMIT: Duration = Duration::from_secs(720);

@@ -6,7 +6,12 @@ use anyhow::{Result, bail};
 use opamp_operator_api::{agent_fleet::RevisionOutcome, rollout::RolloutPhase};
 
 use super::{FleetRecord, Outage, Promises, Truth};
-use crate::{Moment, cluster::PROGRESS_DEADLINE, seconds, agent::{Agent, Habit}};
+use crate::{
+    Moment,
+    agent::{Agent, Habit},
+    cluster::PROGRESS_DEADLINE,
+    seconds,
+};
 
 /// The status is true within this time.
 const NEWS_DELAY: Duration = Duration::from_secs(5);

@@ -115,8 +115,13 @@ impl Step<'_> {
     }
 
     fn without_affected_agents(&self) -> Gate {
-        // Nothing better is known to work, so new members may as well get the update.
-        let Some(last_good) = history::good_revision(&self.rollout.status) else {
+        let status = &self.rollout.status;
+        let Some(last_good) = history::good_revision(status) else {
+            // A user has sent the current revision past the gate, but not this one.
+            if history::previous(status).is_some() {
+                return Gate::Wait(FleetReason::Untried);
+            }
+            // Nothing is known to work, so new members may as well get the update.
             return Gate::Pass(NextStep::Complete);
         };
         match Evidence::for_revision(Some(last_good), self.inputs.members, self.now) {

@@ -9,7 +9,7 @@ use opamp_operator_api::{
         AgentReason,
         FleetReason::{AgentsFailed, Completed, RolledBack, RollingOut, RolloutHalted, Untried},
     },
-    rollout::RolloutVerb::Continue,
+    rollout::RolloutVerb::{Continue, Promote},
 };
 use serde_json::json;
 
@@ -145,6 +145,17 @@ fn continue_does_not_send_an_untried_revision_to_all_later_members() {
     fleet.forget(0);
     fleet.edit("bad").run(10);
     fleet.command(Continue(0)).run(10);
+    (0..20).for_each(|_| fleet.join());
+    assert_eq!((fleet.run(30), fleet.received["bad"].len()), (RolledBack, 1));
+}
+
+#[test]
+fn edit_after_the_promotion_of_an_untried_revision_still_takes_its_steps() {
+    let mut fleet = ScriptedFleet::with(1, &json!({}));
+    fleet.forget(0);
+    fleet.edit("second").run(10);
+    fleet.command(Promote).run(10);
+    fleet.edit("bad").run(10);
     (0..20).for_each(|_| fleet.join());
     assert_eq!((fleet.run(30), fleet.received["bad"].len()), (RolledBack, 1));
 }
