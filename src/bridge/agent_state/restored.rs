@@ -14,7 +14,7 @@ use crate::agents::status::from_status::record_from_status;
 
 /// Returns the hashes that the cache knows. They are available as soon as the agent connects.
 pub fn from_summary(object: &AgentSummary) -> RestoredState {
-    let mut restored = RestoredState::default();
+    let mut restored = RestoredState { started_at: object.facts.started_at, ..RestoredState::default() };
     restored.reported[OfferKind::RemoteConfig] = object.last_reported.as_deref().map(Box::from);
     restored.failed[OfferKind::RemoteConfig] = object.failed.as_ref().map(|failed| failure(&failed.hash).into());
     if let Some(settings) = &object.connection_settings {

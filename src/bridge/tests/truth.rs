@@ -18,7 +18,7 @@ use opamp_operator_core::{
 
 use super::{
     fleets::FleetBuilder as _,
-    harness::{Agent, Replica, advance, fleet, offered},
+    harness::{Agent, Replica, advance, fleet, offered, settled},
 };
 
 const OFFERED: &str = "exporters: {debug: {}}\nservice: {pipelines: {}}";
@@ -125,4 +125,28 @@ async fn new_start_time_in_each_health_event_is_no_restart_and_costs_no_write() 
         assert_eq!(replica.requests().status > 0, second == 10, "at {second} s");
     }
     assert_eq!(replica.status(agent.uid).revision.unwrap().restarts, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_start_time_after_a_reconnect_is_no_restart_if_the_sequence_continues() {
+    let first = Replica::first(("replica-0", "run-0"), edge());
+    let mut agent = Agent::new();
+    agent.capabilities |= Capability::ReportsHealth as u64;
+    let health = |second: u64| {
+        Some(ComponentHealth { healthy: true, start_time_unix_nano: second * 1_000_000_000, ..Default::default() })
+    };
+    let socket = first.open();
+    let hash = agent.join(&socket).unwrap();
+    socket.send_one(&AgentToServer { health: health(10), ..agent.heartbeat() });
+    socket.close();
+    let second = Replica::with(first.server.clone(), ("replica-1", "run-1"), edge());
+    for (replica, start) in [(&first, 100), (&second, 200)] {
+        advance(Duration::from_secs(40)).await;
+        settled(&[&first, &second]).await;
+        let socket = replica.open();
+        socket.send_one(&AgentToServer { health: health(start), ..agent.report_of(&hash, Applied) });
+        let facts = replica.facts(agent.uid).unwrap();
+        assert_eq!(facts.started_at.map(jiff::Timestamp::as_second), Some(10), "{start}");
+        socket.close();
+    }
 }

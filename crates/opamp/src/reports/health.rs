@@ -43,9 +43,9 @@ pub struct Health {
 /// Whether an agent may have restarted since its last report of a start time.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Continuity {
-    /// It has stayed on its connection, and has not said that it is down.
+    /// It has continued its sequence numbers, and has not said that it is down.
     Unbroken,
-    /// It has connected again, has restarted its counter, is applying an offer, or was told to restart.
+    /// It has restarted its counter, has begun to poll, is applying an offer, or was told to restart.
     Broken,
 }
 

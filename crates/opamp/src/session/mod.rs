@@ -82,6 +82,8 @@ pub struct Session {
     continuity: Continuity,
     /// Whether the agent's process has talked to another session before this one.
     has_missed_first_message: bool,
+    /// The start time that an earlier process has stored. In seconds, to save memory; 0 if there is none.
+    restored_start: u32,
     /// Whether some polls of the agent go to other servers.
     polls_elsewhere: bool,
     /// `None` unless the server needs the components, to save memory.
@@ -117,6 +119,8 @@ pub struct RestoredState {
     pub description: Option<Attributes>,
     /// The hash and the number of the components.
     pub available_components: Option<Box<ComponentsSummary>>,
+    /// When the agent started. It applies if the agent continues its sequence numbers on a WebSocket.
+    pub started_at: Option<Timestamp>,
 }
 
 /// Whether a session has seen all reports of its agent since a full one.
@@ -139,6 +143,7 @@ impl Session {
             completeness: Completeness::Partial,
             continuity: Continuity::Broken,
             has_missed_first_message: false,
+            restored_start: 0,
             polls_elsewhere: false,
             components_request: None,
             offers: PerKind::default(),
@@ -167,6 +172,7 @@ impl Session {
     /// Adds state that was loaded later. What the session already knows takes precedence.
     pub fn restore(&mut self, mut restored: RestoredState) {
         self.is_known = true;
+        self.restored_start = restored.started_at.and_then(|time| time.as_second().try_into().ok()).unwrap_or_default();
         self.record.description = self.record.description.take().or(restored.description);
         self.record.available_components = self.record.available_components.take().or(restored.available_components);
         for kind in OfferKind::ALL {

@@ -267,7 +267,10 @@ impl Session {
         // A new instance UID was for the sender on the previous channel.
         self.cancel(|message| *message == OneTimeMessage::NewUid);
         self.is_known = true;
-        self.continuity = Continuity::Broken;
+        // The first messages of a new process may have gone to another server.
+        if sender.channel == Channel::Http {
+            self.continuity = Continuity::Broken;
+        }
         self.announced_requests = None;
         for kind in OfferKind::ALL {
             if let Some(history) = &mut self.offers[kind] {
@@ -295,6 +298,7 @@ impl Session {
             return;
         };
         self.begin_channel(successor, now, effects);
+        self.continuity = Continuity::Broken;
         self.duplicate_candidates.set_deadline(self.candidate_deadline(now));
         // As a duplicate candidate, the agent got the capabilities that apply to every agent.
         self.announced_requests = Some(CertificateRequests::NotServed);

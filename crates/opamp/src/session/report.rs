@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -12,11 +13,12 @@ use super::{
 };
 use crate::{
     capabilities::CapabilitySet,
+    channel::Channel,
     messages::{
         AgentCapabilities as Capability, AgentToServer, AvailableComponents, ComponentHealth, RemoteConfigStatus,
     },
     offers::{OfferKind, OfferState, history::OfferDelivery, status::HASH_LIMIT},
-    reports::{self, ComponentsSummary, Continuity, EffectiveConfigText},
+    reports::{self, ComponentsSummary, Continuity, EffectiveConfigText, Health},
     text::shorten,
     time::Now,
 };
@@ -42,7 +44,7 @@ impl Session {
         if order == SequenceOrder::First && message.sequence_num > 1 {
             self.has_missed_first_message = true;
         }
-        if order == SequenceOrder::GapBack {
+        if order == SequenceOrder::GapBack || is_of_new_process(&message, order) {
             self.continuity = Continuity::Broken;
         }
         self.fill_in_missing_status(&mut message, order);
@@ -99,6 +101,8 @@ impl Session {
         }
         if let Some(previous) = &self.record.health {
             health = health.after(previous, report, self.continuity);
+        } else if let Some(stored) = self.health_at_previous_server() {
+            health = health.after(&stored, report, Continuity::Unbroken);
         }
         if report.start_time_unix_nano != 0 {
             self.continuity = Continuity::Unbroken;
@@ -109,6 +113,15 @@ impl Session {
             (true, true) | (false, false) => Changed::Details,
         };
         set(&mut self.record.health, Some(Box::new(health)), changed, effects);
+    }
+
+    /// Returns the stored start time as a health, if the same process has moved its WebSocket here.
+    fn health_at_previous_server(&self) -> Option<Health> {
+        let has_moved = self.has_missed_first_message && self.channel() != Some(Channel::Http);
+        if !has_moved || self.restored_start == 0 {
+            return None;
+        }
+        Some(Health { started_at: Timestamp::from_second(self.restored_start.into()).ok(), ..Health::default() })
     }
 
     /// A full report without the status of a configuration means that the agent has none. Otherwise the record would
@@ -122,8 +135,7 @@ impl Session {
         if !has_reported && history.is_none_or(|history| history.restored_hash.is_none()) {
             return;
         }
-        let is_new_process = order != SequenceOrder::Next && message.sequence_num <= 1;
-        if is_new_process || self.full_state_request.retry_at().is_some() {
+        if is_of_new_process(message, order) || self.full_state_request.retry_at().is_some() {
             message.remote_config_status = Some(RemoteConfigStatus::default());
         }
     }
@@ -257,4 +269,9 @@ fn set<T: PartialEq>(field: &mut T, value: T, changed: Changed, effects: &mut Ef
         effects.mark(changed);
     }
     is_new
+}
+
+/// Clients begin to count at 0 or at 1.
+fn is_of_new_process(message: &AgentToServer, order: SequenceOrder) -> bool {
+    order != SequenceOrder::Next && message.sequence_num <= 1
 }

@@ -394,6 +394,7 @@ impl World {
             delivered: PerKind::from_fn(|kind| self.harness.session.delivered(kind)),
             description: record.description,
             available_components: record.available_components,
+            started_at: None,
         };
         self.harness.session = Session::new(uid(), Some(remembered));
         self.delayed.retain(|(channel, _)| *channel == HTTP);
