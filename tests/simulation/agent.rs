@@ -113,6 +113,8 @@ pub struct Agent {
     answered_at: Option<Moment>,
     /// When it last went away without closing a connection.
     vanished_at: Option<Moment>,
+    /// How many instance UIDs it and its predecessors have had.
+    pub identities: i64,
 }
 
 /// What an agent has done in a tick.
@@ -144,6 +146,7 @@ impl Agent {
             flaps_until: Moment::ZERO,
             answered_at: None,
             vanished_at: None,
+            identities: 1,
         }
     }
 
@@ -220,6 +223,7 @@ impl Agent {
         }
         self.stop(SocketEnd::Closed, now, after);
         self.uid = InstanceUid::from_wire(&random.random::<[u8; 16]>()).unwrap();
+        self.identities += 1;
         self.disk = Disk::default();
         self.snapshot = Disk::default();
     }
@@ -314,6 +318,7 @@ impl Agent {
     fn follow_flags(&mut self, message: &ServerToAgent) {
         if let Some(identification) = &message.agent_identification {
             self.uid = InstanceUid::from_wire(&identification.new_instance_uid).unwrap();
+            self.identities += 1;
             story::tell(format!("{} is given a new instance UID", self.name));
         }
         if message.flags & ServerToAgentFlags::ReportFullState as u64 != 0 {

@@ -72,7 +72,7 @@ pub struct Promises {
     requests: BTreeMap<Content, usize>,
     /// How often a user has done something that lets one more fleet try a shared edit.
     extra_trials: usize,
-    /// The contents whose step a user has passed in some fleet. The other fleets may follow.
+    /// The contents whose step has passed without evidence in some fleet. The other fleets may follow.
     continued: BTreeSet<Content>,
     /// The last write of the operator, apart from Leases.
     last_write: (String, Moment),
@@ -114,6 +114,8 @@ struct FleetRecord {
     retried: BTreeSet<String>,
     /// The contents that a user has sent past the gate, or that had no good revision before them.
     forced: BTreeSet<Content>,
+    /// The contents that followed a forced bad one. Agents that are unhealthy with that one show no further fault.
+    excused: BTreeSet<Content>,
     /// The agents that have got each bad content.
     victims: BTreeMap<Content, BTreeMap<usize, Moment>>,
     /// The versions that were applied during the present pause, freeze or pin.

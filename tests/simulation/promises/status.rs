@@ -34,12 +34,16 @@ impl Promises {
         }
         if fleet.attempts.last().is_none_or(|(last, ..)| *last != attempt) {
             check_attempt_was_asked_for(fleet)?;
+            if fleet.current.is_some_and(|current| truth.is_bad(current) && fleet.forced.contains(&current)) {
+                fleet.excused.extend(fleet.update);
+            }
             fleet.attempts.push((attempt, fleet.update, truth.now));
         }
         // The soaks here are shorter than the time in which a dead WebSocket is noticed.
         let is_unnoticed = |agent: &Agent| agent.habit != Habit::Polls && agent.is_not_missed_yet(truth.now);
         if phase == RolloutPhase::Completed && truth.members(number).any(|(_, agent)| is_unnoticed(agent)) {
             fleet.forced.extend(fleet.update);
+            self.continued.extend(fleet.update);
         }
         let has_stopped = matches!(phase, RolloutPhase::Halted | RolloutPhase::RolledBack);
         if has_stopped && before.is_some_and(|(phase, _)| phase == RolloutPhase::Progressing) {
@@ -86,7 +90,8 @@ impl Promises {
     fn check_ready(&self, fleet: &FleetRecord, since: Moment, truth: &Truth<'_>) -> Result<()> {
         let (Some((true, "Completed")), Some(current)) = (fleet.ready(), fleet.current) else { return Ok(()) };
         let name = fleet.name();
-        if truth.is_bad(current) && !fleet.forced.contains(&current) && fleet.forgot_at.is_none() {
+        let is_exempt = fleet.forced.contains(&current) || fleet.excused.contains(&current);
+        if truth.is_bad(current) && !is_exempt && fleet.forgot_at.is_none() {
             bail!("{name} is ready with {current}, which is bad");
         }
         let (Some(wanted), wanted_since) = self.wanted else { return Ok(()) };
@@ -102,10 +107,10 @@ impl Promises {
         let mut up_to_date = 0;
         let mut healthy = 0;
         for (number, agent) in truth.members(fleet.number) {
-            // Nobody can know at once that such an agent is gone. Its successor may be counted, too.
+            // Nobody can know at once that such an agent is gone. Its successors may be counted, too.
             if agent.is_not_missed_yet(since) {
-                up_to_date += 2;
-                healthy += 2;
+                up_to_date += agent.identities;
+                healthy += agent.identities;
                 continue;
             }
             let record = &self.agents[&number];
