@@ -343,7 +343,8 @@ fn agent_that_polls_has_the_update_and_its_faults_whichever_replica_heard_it_las
     leader.wait(3);
     let crashed_at = leader.now.wall;
     let sent = at_a.revision.as_mut().unwrap();
-    (sent.delivery, sent.restarted_at) = (Delivery::Sent, Some(crashed_at));
+    sent.delivery = Delivery::Sent;
+    sent.restarted_at = Some(crashed_at);
     leader.report("a", [at_a]);
     at_b.revision.as_mut().unwrap().delivery = Delivery::Awaited;
     at_b.session.as_mut().unwrap().heard_at = crashed_at;

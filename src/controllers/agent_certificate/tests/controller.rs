@@ -68,7 +68,7 @@ impl Bench {
             tokio::spawn(async move {
                 let issue = async {
                     wait_for_caches(&leader).await;
-                    // The wait for a CSR uses the wall clock, which these tests cannot advance.
+                    // As an old leader, which has already waited for the CSRs that a crash may have lost.
                     run_since(&leader, Timestamp::UNIX_EPOCH).await;
                 };
                 tokio::join!(certificate_authority::run(&leader), issue);
@@ -370,7 +370,8 @@ async fn next_leader_recovers_after_a_crash_at_any_certificate_write_at_scale() 
                     granted && bench.certificates.of_agent(&uid(4)).iter().all(|it| it.refusal.is_some())
                 })
                 .await;
-            sleep(Duration::from_secs(1_000)).await;
+            // Longer than every retry, and shorter than the time until the first renewal.
+            sleep(Duration::from_secs(100)).await;
             assert_eq!(server.list("secrets").len(), 6, "{crash:?}: CA, server, four of agents");
             let with_agent_key = ObjectKey::new("telemetry", &asked);
             assert!(bench.certificates.get(&with_agent_key).is_some_and(|it| it.issued.is_some()), "{crash:?}");

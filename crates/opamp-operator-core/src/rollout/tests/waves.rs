@@ -7,7 +7,7 @@ use opamp::InstanceUid;
 use opamp_operator_api::{
     condition::ConditionStatus,
     reasons::FleetReason::{Completed, Paused, RolledBack, RollingOut, RolloutHalted, WaitingForAgents},
-    rollout::{FailurePolicy, RolloutVerb},
+    rollout::{FailurePolicy, RolloutPhase, RolloutVerb},
 };
 use serde_json::json;
 
@@ -76,7 +76,9 @@ fn late_news_delays_a_wave_until_it_reaches_the_previous_one_at_scale() {
 #[test]
 fn continue_passes_the_last_step_once_even_if_it_has_waves_left_at_scale() {
     let mut fleet = AFTER_FIRST_WAVE.clone();
-    assert_eq!(fleet.command(RolloutVerb::Continue(2)).run(5), Completed);
+    fleet.command(RolloutVerb::Continue(2)).run(5);
+    assert_eq!((fleet.rollout().phase, fleet.having("second").len()), (RolloutPhase::Completed, AGENTS));
+    assert_eq!(fleet.run(10), Completed);
 }
 
 #[test]
