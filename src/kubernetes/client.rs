@@ -34,7 +34,7 @@ pub fn adapt(client: Client) -> Client {
 
 /// Returns a client that sets the wall clock of this process by the header `Date` of each response. So all replicas
 /// have the same time, whatever the clocks of their nodes say. It is also the time in the `metadata` of objects.
-fn following_its_clock(client: Client) -> Client {
+pub(super) fn following_its_clock(client: Client) -> Client {
     let namespace = client.default_namespace().to_owned();
     let send = move |request| {
         let client = client.clone();

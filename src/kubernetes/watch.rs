@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Scope, WatchAges, WatchBackoff, WatchNamespace,
-    client::configure_for_watches,
+    client::{configure_for_watches, following_its_clock},
     error::describe_watch,
     events::Publisher,
     responses::pruning,
@@ -80,6 +80,8 @@ pub struct WatchClient {
 
 impl From<Client> for WatchClient {
     fn from(client: Client) -> Self {
+        // A replica accepts agents after its first lists. Its clock must be right by then.
+        let client = following_its_clock(client);
         Self {
             client: pruning(client.clone()),
             unpruned: client,
