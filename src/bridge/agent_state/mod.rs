@@ -409,8 +409,8 @@ pub fn received<'a>(
     assignment: &AgentAssignment,
 ) -> Received<'a> {
     let report = session.record().offers[OfferKind::RemoteConfig].report.as_ref();
-    // Its facts come from its object, which may not show yet what another replica has offered.
-    if !assignment.has_revision() {
+    // Its facts may not show what another replica has offered. Only its own report is the same for all of them.
+    if !assignment.has_revision() || session.is_configured_elsewhere() {
         let config = report.and_then(|report| report.hash.as_slice().try_into().ok()).map(OfferHash::from_digest);
         let recorded = facts.or_else(|| Some(&object?.facts)).filter(|facts| has_answered(facts));
         let recorded = recorded.and_then(|facts| Some(&*facts.revision.as_ref()?.hash));

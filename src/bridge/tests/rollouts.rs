@@ -342,3 +342,21 @@ async fn stopped_update_of_the_settings_does_not_reach_an_agent_that_polls_later
     replica.publish(with_update(Threshold::All, false));
     assert!(replica.poll(&agent.heartbeat()).connection_settings.is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_polls_keeps_a_stopped_update_that_another_replica_has_sent() {
+    let mut stopped = rolling(2, 3, MOST);
+    let Offering::Revisions(revisions) = &mut stopped[0].offering else { panic!("revisions") };
+    Arc::make_mut(revisions.attempt.as_mut().unwrap()).is_stopped = true;
+    let replica = Replica::alone(stopped);
+    let late_replica = Replica::alone(rolling(2, 3, MOST));
+    let mut agent = Agent::new();
+    let current = offered(&replica.poll(&agent.report())).unwrap();
+    replica.poll(&agent.about(&current, State::Applied, ""));
+    replica.settled().await;
+
+    let update = offered(&late_replica.poll(&agent.report_of(&current, State::Applied))).unwrap();
+    assert_ne!(update, current);
+    advance(Duration::from_secs(60)).await;
+    assert_eq!(offered(&replica.poll(&agent.report_of(&update, State::Applied))), None);
+}

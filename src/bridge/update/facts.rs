@@ -92,13 +92,14 @@ impl AgentUpdate<'_> {
         self.heard != Heard::Nothing && !(polls && self.state.session.may_have_missed_reports())
     }
 
-    /// Returns whether the leader needs to know of a poll, even if it has changed nothing. A full report may contradict
+    /// Returns whether the leader needs to know of a poll, even if it has changed nothing. The poll may contradict
     /// what another replica has heard, and an agent in the first step must prove that it is alive.
     fn must_show_poll(&self) -> bool {
         if self.state.session.channel() != Some(Channel::Http) || !self.is_news() {
             return false;
         }
-        if self.heard == Heard::FullReport {
+        // The leader orders the news of replicas by their clocks, which cannot tell polls apart that follow at once.
+        if self.heard == Heard::FullReport || self.state.session.is_configured_elsewhere() {
             return true;
         }
         let Some((fleet, facts)) = self.state.fleet().zip(self.state.facts.as_ref()) else { return false };

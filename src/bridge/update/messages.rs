@@ -55,6 +55,7 @@ impl AgentUpdate<'_> {
     fn pass_to_session(&mut self, client: &AgentClient, mut inbound: Inbound) -> ProcessedMessage {
         let phase = SupervisorPhase::of(&inbound.message);
         let has_components = inbound.message.available_components.is_some();
+        let has_config_status = inbound.message.remote_config_status.is_some();
         let is_full = inbound.message.agent_description.is_some();
         inbound.remote = Some(client.connection.remote);
         let processed = self.state.session.receive(inbound, client.channel(), self.now);
@@ -68,7 +69,8 @@ impl AgentUpdate<'_> {
         } else {
             self.state.clients.record_other(client.clone());
         }
-        if processed.has_new_attributes {
+        let may_have_other_revision = has_config_status && self.state.session.is_configured_elsewhere();
+        if processed.has_new_attributes || may_have_other_revision {
             self.state.assignment.invalidate();
         }
         processed

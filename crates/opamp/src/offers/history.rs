@@ -106,6 +106,8 @@ struct SentOffer {
     is_reported: bool,
     /// Whether the last report about it says that the agent has applied it.
     is_applied: bool,
+    /// Whether the agent has polled at another server since, which may have offered something else.
+    may_be_replaced: bool,
     /// The server does not repeat the offer before this time, unless it has another reason.
     retry_at: Instant,
 }
@@ -158,6 +160,10 @@ impl OfferHistory {
             return Ok(false);
         }
         let Some(sent) = self.sent else { return Ok(true) };
+        // Two servers that disagree would undo each other's offers as fast as the agent can poll.
+        if sent.may_be_replaced && now.instant < sent.retry_at && known.is_some_and(|known| !known.is_empty()) {
+            return Ok(false);
+        }
         sent.check_refusal(if is_requested { OfferTrigger::Reply } else { trigger }, known.unwrap_or_default(), now)?;
         // Other kinds get no report if the agent already has the content, so silence is a failure only here.
         if reports && target.rules.reports_progress && sent.is_exhausted(now) {
@@ -195,6 +201,7 @@ impl OfferHistory {
             times_in_session: times_in_session.saturating_add(1),
             is_reported: false,
             is_applied: false,
+            may_be_replaced: false,
             retry_at: now + retry_delay(INITIAL_RETRY_DELAY, times, MAX_RETRY_DELAY),
         });
         // Until the agent sends its next message, it is unknown whether it still has the previous offer.
@@ -207,6 +214,7 @@ impl OfferHistory {
         let Some(sent) = &mut self.sent else { return };
         sent.times_in_session = 0;
         sent.is_reported = false;
+        sent.may_be_replaced = false;
         // The offer has worked. If the agent lacks it now, its machine has returned to a snapshot, for example.
         if sent.is_applied && rules.delivery == OfferDelivery::EachSession && !rules.reports_progress {
             sent.times = 0;
@@ -215,7 +223,11 @@ impl OfferHistory {
 
     /// Forgets that the agent has reported on the offer, because another server may have replaced it since.
     pub(crate) fn forget_result(&mut self) {
-        let Some(sent) = self.sent.as_mut().filter(|sent| sent.is_reported) else { return };
+        let Some(sent) = &mut self.sent else { return };
+        sent.may_be_replaced = true;
+        if !sent.is_reported {
+            return;
+        }
         sent.is_reported = false;
         sent.times_in_session = 1;
         if sent.is_applied {
@@ -229,6 +241,7 @@ impl OfferHistory {
         self.is_reoffered &= report.state == OfferState::Failed;
         if let Some(sent) = self.sent.as_mut().filter(|sent| report.hash == sent.hash.as_bytes()) {
             sent.is_reported = true;
+            sent.may_be_replaced = false;
             sent.is_applied = report.state == OfferState::Applied;
         }
     }

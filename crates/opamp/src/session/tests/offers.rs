@@ -161,6 +161,17 @@ fn change_is_pushed_once_over_websocket_and_waits_for_the_next_http_poll() {
 }
 
 #[test]
+fn two_servers_that_disagree_do_not_undo_each_other_at_every_poll() {
+    let mut harness = SessionHarness::new();
+    harness.offer = offering("a");
+    assert_eq!(offered(&mut harness, HTTP, full(0)).as_deref(), Some("a"));
+    // The missing messages went to a server that offers "b".
+    assert_eq!(offered(&mut harness, HTTP, full(3).status("b", Applied)), None);
+    harness.later(40);
+    assert_eq!(offered(&mut harness, HTTP, full(4).status("b", Applied)).as_deref(), Some("a"));
+}
+
+#[test]
 fn pushes_no_remote_config_before_the_first_message_or_after_disconnect() {
     // STS-01
     let mut harness = SessionHarness::new();
