@@ -29,8 +29,8 @@ use crate::{
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(8);
-/// Three intervals of 33 s, which is the least that the operator assumes.
-const MISSED_POLLS: Duration = Duration::from_secs(100);
+/// Three intervals, as one of three replicas sees them if seven polls in a row go to the others.
+const MISSED_POLLS: Duration = Duration::from_secs(200);
 /// How long a bad configuration seems to work. Less than the soak of the first step.
 const ONSET: Duration = Duration::from_secs(3);
 /// A collector in a crash loop is down for the first second of this period.
@@ -166,7 +166,7 @@ impl Agent {
             return self.vanished_at.is_some_and(|vanished_at| time < vanished_at + SILENCE_LIMIT);
         }
         // Its requests may go to a replica that hangs.
-        let unanswered_since = self.answered_at.filter(|_| !self.is_connected(time));
+        let unanswered_since = if self.is_connected(time) { None } else { self.answered_at };
         self.vanished_at.max(unanswered_since).is_some_and(|silent_since| time < silent_since + MISSED_POLLS)
     }
 
@@ -309,6 +309,10 @@ impl Agent {
         let is_answered_poll = self.habit == Habit::Polls && !messages.is_empty();
         process.link = Link::Idle(if is_answered_poll { now } else { now + between(0, 3, random) });
         if !is_answered_poll {
+            // The replica that has answered its last poll does not know of this one.
+            if self.habit == Habit::Polls && self.answered_at.is_some() {
+                self.vanished_at = Some(now);
+            }
             self.answered_at = None;
             process.next_message_at = now;
         }

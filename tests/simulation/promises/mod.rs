@@ -74,6 +74,8 @@ pub struct Promises {
     extra_trials: usize,
     /// The contents whose step has passed without evidence in some fleet. The other fleets may follow.
     continued: BTreeSet<Content>,
+    /// When etcd last returned to older data.
+    older_etcd_at: Option<Moment>,
     /// The last write of the operator, apart from Leases.
     last_write: (String, Moment),
     observed_version: u64,
@@ -370,6 +372,7 @@ impl Promises {
     }
 
     pub fn note_older_etcd(&mut self, now: Moment) {
+        self.older_etcd_at = Some(now);
         self.extra_trials += self.fleets.len();
         for fleet in &mut self.fleets {
             fleet.forgot_at = Some(now);

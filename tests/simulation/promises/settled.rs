@@ -29,7 +29,9 @@ impl Promises {
         // A fleet that has lost its history has also lost its age.
         let has_lost_members = fleet.forgot_at.is_some()
             && truth.members(fleet.number).any(|(_, agent)| agent.stored() == Some(Content::CATCH_ALL));
-        if is_current_bad || has_lost_members || reason == "RevisionLost" {
+        let has_lost_revision =
+            fleet.lost_revision_at.is_some() && ["RevisionLost", "RevisionNotFound"].contains(&reason);
+        if is_current_bad || has_lost_members || has_lost_revision {
             return Ok(());
         }
         let is_seen = fleet.update == wanted || fleet.is_held() || rollout.internal.set_aside.is_some();

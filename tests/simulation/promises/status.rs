@@ -67,6 +67,11 @@ impl Promises {
         if truth.members(fleet.number).any(|(agent, _)| is_troubled(agent)) {
             return Ok(());
         }
+        // An agent that polls restarts to return to an older revision. A replica that has missed that offer counts a crash.
+        let has_older_etcd = self.older_etcd_at.is_some_and(|time| started_at.saturating_sub(seconds(5)) <= time);
+        if has_older_etcd && truth.members(fleet.number).any(|(_, agent)| agent.habit == Habit::Polls) {
+            return Ok(());
+        }
         bail!("{update} is good, but has failed in {}", fleet.name())
     }
 
