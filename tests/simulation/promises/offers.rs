@@ -7,6 +7,7 @@ use anyhow::{Result, bail};
 use super::{FleetRecord, Promises, Truth};
 use crate::{
     Moment,
+    agent::Agent,
     content::{Content, Harm},
     seconds,
 };
@@ -28,8 +29,9 @@ impl Promises {
             self.fleets[number].victims.entry(content).or_default().entry(agent).or_insert(truth.now);
         }
         // The health of an agent that is ill with the last good revision says nothing about the next one.
-        let was_ill = |(member, _)| self.troubles(member, truth.now.saturating_sub(seconds(40))).next().is_some();
-        if truth.harms.of(content) == Some(Harm::Unhealthy) && truth.members(number).all(was_ill) {
+        let was_ill = |member| self.troubles(member, truth.now.saturating_sub(seconds(40))).next().is_some();
+        let is_no_witness = |(member, other): (usize, &Agent)| was_ill(member) || !other.is_connected(truth.now);
+        if truth.harms.of(content) == Some(Harm::Unhealthy) && was_ill(agent) && truth.members(number).all(is_no_witness) {
             self.fleets[number].forced.insert(content);
         }
         let fleet = &self.fleets[number];
