@@ -429,6 +429,11 @@ pub struct RevisionRecord {
     /// The complete hash, 64 hex digits. Other fields show only the first 10.
     #[schemars(length(max = 64))]
     pub hash: String,
+    /// A hash of the revision without the values from Secrets. Revisions with
+    /// the same one differ only in such values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 10))]
+    pub content_hash: Option<String>,
     /// When the revision was created.
     pub created_at: Time,
     /// The annotation `opamp.dev/commit` of the fleet or of an object that it

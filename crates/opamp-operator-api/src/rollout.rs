@@ -312,8 +312,8 @@ pub struct RolloutProtocol {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 10))]
     pub set_aside: Option<String>,
-    /// Identifies the edit that a user has aborted, whatever the values of its
-    /// Secrets are. New values do not start it again.
+    /// The `contentHash` of the edit that a user has aborted. New values of its
+    /// Secrets do not start it again.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 10))]
     pub aborted_content: Option<String>,

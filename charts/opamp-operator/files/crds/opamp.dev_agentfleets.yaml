@@ -1194,6 +1194,12 @@ spec:
                         more than 128 characters, or others than letters, digits and `._-/@:+`.
                       maxLength: 128
                       type: string
+                    contentHash:
+                      description: |-
+                        A hash of the revision without the values from Secrets. Revisions with
+                        the same one differ only in such values.
+                      maxLength: 10
+                      type: string
                     createdAt:
                       description: When the revision was created.
                       format: date-time
@@ -1319,8 +1325,8 @@ spec:
                     properties:
                       abortedContent:
                         description: |-
-                          Identifies the edit that a user has aborted, whatever the values of its
-                          Secrets are. New values do not start it again.
+                          The `contentHash` of the edit that a user has aborted. New values of its
+                          Secrets do not start it again.
                         maxLength: 10
                         type: string
                       attemptEpoch:

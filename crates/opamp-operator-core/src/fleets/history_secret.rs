@@ -37,7 +37,8 @@ impl FleetHistory {
     pub fn of(status: &AgentFleetStatus) -> Option<Self> {
         let mut rollout = status.rollout.clone()?;
         rollout.internal.leader_since = None;
-        // The members tell their results again, except those that the update has killed. So the number must stay.
+        // After a restore, members report their results again, but those that the update has killed cannot. Only the
+        // number of agents in the step shows that they are missing.
         if rollout.phase == RolloutPhase::Progressing {
             let RolloutCounts { given, succeeded, .. } = rollout.agents;
             let expected = if succeeded < given { given } else { 0 };
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn secret_is_written_for_a_decision_but_not_for_a_result() {
+    fn secret_changes_with_the_rollout_but_not_with_each_result_of_an_agent() {
         let stored = stored(&status("Progressing", 7, 0));
         for (next, expected) in [(status("Progressing", 7, 5), false), (status("Progressing", 8, 0), true)] {
             let fleet = fleet(&next);

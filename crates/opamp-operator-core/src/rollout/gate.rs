@@ -117,7 +117,7 @@ impl Step<'_> {
     fn without_affected_agents(&self) -> Gate {
         let status = &self.rollout.status;
         let Some(last_good) = history::good_revision(status) else {
-            // A user has sent the current revision past the gate, but not this one.
+            // A user has promoted the current revision without a trial. That is no permission for this one.
             if history::previous(status).is_some() {
                 return Gate::Wait(FleetReason::Untried);
             }

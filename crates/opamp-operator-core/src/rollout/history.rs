@@ -10,15 +10,28 @@ pub fn short(hash: &str) -> &str {
     hash.get(..10).unwrap_or(hash)
 }
 
-/// Makes the revision with this complete hash the update revision. A revision that returns keeps its first commit.
-pub(super) fn set_update(status: &mut AgentFleetStatus, hash: &str, commit: Option<&str>, now: Timestamp) {
+/// Where a new revision comes from.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Origin<'a> {
+    pub content_hash: Option<&'a str>,
+    pub commit: Option<&'a str>,
+}
+
+/// Makes the revision with this complete hash the update revision. A revision that returns keeps its first origin.
+pub(super) fn set_update(status: &mut AgentFleetStatus, hash: &str, origin: Origin<'_>, now: Timestamp) {
     if outcome(status) == Some(RevisionOutcome::Progressing) {
         set_outcome(status, RevisionOutcome::Superseded);
     }
     let outcome = RevisionOutcome::Progressing;
     let record = match status.revisions.iter().position(|record| record.hash == hash) {
         Some(place) => RevisionRecord { outcome, ..status.revisions.remove(place) },
-        None => RevisionRecord { hash: hash.into(), created_at: Time(now), commit: commit.map(Into::into), outcome },
+        None => RevisionRecord {
+            hash: hash.into(),
+            content_hash: origin.content_hash.map(Into::into),
+            created_at: Time(now),
+            commit: origin.commit.map(Into::into),
+            outcome,
+        },
     };
     status.revisions.insert(0, record);
     status.update_revision = Some(short(hash).into());
@@ -42,6 +55,16 @@ pub(super) fn current_outcome(status: &AgentFleetStatus) -> Option<RevisionOutco
 /// Returns the complete hash of the current revision.
 pub(super) fn current_hash(status: &AgentFleetStatus) -> Option<String> {
     Some(status.revisions.iter().find(|record| is_current(status, record))?.hash.clone())
+}
+
+pub(super) fn current_content(status: &AgentFleetStatus) -> Option<&str> {
+    status.revisions.iter().find(|record| is_current(status, record))?.content_hash.as_deref()
+}
+
+/// Returns the content hash of the update revision, unless it only has new values of Secrets.
+pub(super) fn edited_content(status: &AgentFleetStatus) -> Option<&str> {
+    let content = status.revisions.first()?.content_hash.as_deref()?;
+    (current_content(status) != Some(content)).then_some(content)
 }
 
 pub(super) fn set_current_outcome(status: &mut AgentFleetStatus, outcome: RevisionOutcome) {

@@ -8,7 +8,7 @@ use opamp_operator_api::{
     rollout::{ROLLOUT_ANNOTATION, RolloutCounts, RolloutPhase, RolloutStatus, RolloutVerb},
 };
 
-use super::{history, readiness::failed_revision_aside, results::LOST_MESSAGE, shared_edit::Hold};
+use super::{readiness::failed_revision_aside, results::LOST_MESSAGE, shared_edit::Hold};
 
 /// Returns the message for a reason that the planner has chosen.
 #[must_use]
@@ -120,8 +120,11 @@ impl<'a> Story<'a> {
 
     fn untried(&self) -> String {
         let revision = self.revision();
-        match history::good_revision(self.status) {
-            Some(good) => format!("no agent has run {revision} yet; new members get {good}, and then the steps begin"),
+        let is_waiting = self.status.current_revision != self.status.update_revision;
+        match self.status.current_revision.as_ref().filter(|_| is_waiting) {
+            Some(current) => {
+                format!("no agent has run {revision} yet; new members get {current}, and then the steps begin")
+            }
             None => format!("no agent has run {revision} yet; new members get it at once"),
         }
     }

@@ -13,7 +13,7 @@ use super::{
     affected_agents::AffectedAgent,
     evidence::Evidence,
     gate::{Gate, Step},
-    history,
+    history::{self, Origin},
     order::Threshold,
     readiness::{Standing, ready_reason},
     requests::{Edit, due_command, due_edit, has_new_content},
@@ -137,7 +137,7 @@ struct Planner<'a> {
     deadline: Option<Timestamp>,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
     /// Records what has become known about the current revision.
     fn follow_evidence(&mut self) {
         // The update cannot be compared with it, and nothing can return to it.
@@ -159,15 +159,14 @@ impl Planner<'_> {
     fn follow_abort(&mut self) {
         let Some((wanted, content)) = self.inputs.wanted.map(history::short).zip(self.inputs.content) else { return };
         let is_update = wanted == self.rollout.update();
-        let is_current = self.rollout.status.current_revision.as_deref() == Some(wanted);
-        let is_aborted = history::outcome(&self.rollout.status) == Some(RevisionOutcome::Aborted);
         let protocol = &mut self.rollout.state.internal;
-        if is_update && is_aborted {
-            protocol.aborted_content = Some(content.into());
-        } else if is_update || is_current || protocol.aborted_content.as_deref() != Some(content) {
-            protocol.aborted_content = None;
-        } else {
+        let is_aborted_edit = protocol.aborted_content.as_deref() == Some(content);
+        if is_aborted_edit && !is_update {
             protocol.set_aside = Some(wanted.into());
+        }
+        // The user has reverted the edit after a rotation, so no attempt begins that would forget it.
+        if is_update && !is_aborted_edit {
+            protocol.aborted_content = None;
         }
     }
 
@@ -198,13 +197,17 @@ impl Planner<'_> {
             && self.inputs.has_present_values
             && let Some(current) = history::current_hash(&self.rollout.status)
         {
-            self.rollout.return_to_current(&current);
+            self.rollout.give_up_rotation(&current);
         }
     }
 
-    /// Starts the first attempt for a revision.
-    fn start(&mut self, revision: &str, pace: RolloutPace) {
-        self.rollout.set_update(revision, self.inputs.commit);
+    /// Starts the first attempt for the revision that the spec asks for.
+    fn start(&mut self, wanted: &str, pace: RolloutPace) {
+        self.rollout.set_update(wanted, Origin { content_hash: self.inputs.content, commit: self.inputs.commit });
+        self.start_first_attempt(pace);
+    }
+
+    fn start_first_attempt(&mut self, pace: RolloutPace) {
         self.rollout.start_attempt(pace);
         // The affected agents belong to the previous update. Only a fleet without members knows the new ones already.
         self.inputs.affected = if self.inputs.members.is_empty() { Some(&[]) } else { None };
@@ -218,8 +221,8 @@ impl Planner<'_> {
     fn follow_command(&mut self) {
         match self.command() {
             None => {}
-            Some(RolloutVerb::Abort) => self.rollout.roll_back(RevisionOutcome::Aborted),
-            Some(RolloutVerb::Promote) => self.rollout.promote(),
+            Some(RolloutVerb::Abort) => self.rollout.abort(),
+            Some(RolloutVerb::Promote) => self.promote(),
             Some(RolloutVerb::Retry) => self.retry(),
             Some(RolloutVerb::Rotate) => self.rotate(),
             Some(RolloutVerb::Continue(_)) => self.resume(),
@@ -244,19 +247,27 @@ impl Planner<'_> {
         Some(verb)
     }
 
-    fn retry(&mut self) {
-        // Secrets have been rotated in between, so the revision that the user means is not the update.
-        let is_other_revision = match self.rollout.state.phase {
-            RolloutPhase::Completed => true,
-            _ => self.rollout.state.internal.set_aside.is_some() && !self.rollout.is_rotation(),
-        };
-        if !is_other_revision {
-            self.rollout.retry();
-            return;
+    /// Returns the revision that a retry or a promotion is meant for, if Secrets have been rotated since the update.
+    fn wanted_instead_of_update(&self) -> Option<&'a str> {
+        let is_set_aside = self.rollout.state.internal.set_aside.is_some();
+        let is_about_rotation = self.rollout.is_rotation() && self.rollout.state.phase != RolloutPhase::Completed;
+        if is_set_aside && !is_about_rotation { self.inputs.wanted } else { None }
+    }
+
+    fn promote(&mut self) {
+        match self.wanted_instead_of_update() {
+            Some(wanted) => self.start(wanted, RolloutPace::AtOnce),
+            None => self.rollout.promote(),
         }
-        let Some(wanted) = self.inputs.wanted else { return };
-        self.start(wanted, RolloutPace::Stepwise);
-        self.rollout.mark_retry();
+    }
+
+    fn retry(&mut self) {
+        if let Some(wanted) = self.wanted_instead_of_update() {
+            self.start(wanted, RolloutPace::Stepwise);
+            self.rollout.mark_retry();
+        } else if self.rollout.state.phase != RolloutPhase::Completed {
+            self.rollout.retry();
+        }
     }
 
     fn rotate(&mut self) {
@@ -265,10 +276,8 @@ impl Planner<'_> {
             Some(wanted) if !has_new_content(wanted, &self.rollout) => Some(history::short(wanted).into()),
             Some(_) | None => self.rollout.state.internal.set_aside.clone(),
         };
-        // The commit in the inputs is that of the edit that waits.
-        self.inputs.commit = None;
-        self.start(rotated, RolloutPace::Stepwise);
-        self.rollout.mark_rotation(set_aside);
+        self.rollout.set_rotation(rotated, set_aside);
+        self.start_first_attempt(RolloutPace::Stepwise);
     }
 
     /// Stops or passes the step. Returns what the rollout waits for, or `None` if it has ended.

@@ -14,7 +14,11 @@ use opamp_operator_api::{
     },
 };
 
-use super::{affected_agents::AffectedAgent, history, order::Threshold};
+use super::{
+    affected_agents::AffectedAgent,
+    history::{self, Origin},
+    order::Threshold,
+};
 use crate::events::{Severity, Transition};
 
 /// The status of a fleet while the planner changes it.
@@ -67,23 +71,33 @@ impl<'a> Rollout<'a> {
         self.state.internal.trigger == RolloutTrigger::Rotate
     }
 
-    pub fn set_update(&mut self, hash: &str, commit: Option<&str>) {
-        history::set_update(&mut self.status, hash, commit, self.now);
+    /// Makes a revision that the spec asks for the update. Nothing stays set aside.
+    pub fn set_update(&mut self, hash: &str, origin: Origin<'_>) {
+        self.record_update(hash, origin);
         self.state.internal.trigger = RolloutTrigger::Edit;
         self.state.internal.set_aside = None;
-        let revision = self.status.with_commit(self.update());
-        self.report("RevisionCreated", format!("the rollout of revision {revision} has started"));
     }
 
-    pub fn mark_rotation(&mut self, set_aside: Option<String>) {
+    /// Makes the current revision with new values of its Secrets the update.
+    pub fn set_rotation(&mut self, hash: &str, set_aside: Option<String>) {
+        let content_hash = history::current_content(&self.status).map(String::from);
+        self.record_update(hash, Origin { content_hash: content_hash.as_deref(), commit: None });
         self.state.internal.trigger = RolloutTrigger::Rotate;
         self.state.internal.set_aside = set_aside;
+    }
+
+    fn record_update(&mut self, hash: &str, origin: Origin<'_>) {
+        history::set_update(&mut self.status, hash, origin, self.now);
+        let revision = self.status.with_commit(self.update());
+        self.report("RevisionCreated", format!("the rollout of revision {revision} has started"));
     }
 
     /// Starts an attempt for the update revision. All members return to the current one.
     pub fn start_attempt(&mut self, pace: RolloutPace) {
         let steps = self.strategy.steps_at(pace);
         let epoch = self.next_epoch();
+        // Any other attempt shows that the user has moved on, or wants the aborted edit after all.
+        let aborted_content = if self.is_rotation() { self.state.internal.aborted_content.take() } else { None };
         let internal = RolloutProtocol {
             epoch,
             attempt_epoch: epoch,
@@ -91,7 +105,7 @@ impl<'a> Rollout<'a> {
             selector: steps.first().and_then(|step| step.selector.clone()),
             trigger: self.state.internal.trigger,
             set_aside: self.state.internal.set_aside.take(),
-            aborted_content: self.state.internal.aborted_content.take(),
+            aborted_content,
             ..RolloutProtocol::default()
         };
         self.state = RolloutStatus {
@@ -191,7 +205,15 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    pub fn roll_back(&mut self, outcome: RevisionOutcome) {
+    /// Rolls back, and remembers the edit. An aborted change of a password must not hold back its correction.
+    pub fn abort(&mut self) {
+        if let Some(content) = history::edited_content(&self.status) {
+            self.state.internal.aborted_content = Some(content.into());
+        }
+        self.roll_back(RevisionOutcome::Aborted);
+    }
+
+    fn roll_back(&mut self, outcome: RevisionOutcome) {
         self.set_threshold(Threshold::NONE);
         self.set_phase(RolloutPhase::RolledBack, outcome);
         history::keep_current(&mut self.status);
@@ -209,7 +231,7 @@ impl<'a> Rollout<'a> {
     pub fn return_to_current(&mut self, hash: &str) {
         history::keep_current(&mut self.status);
         let outcome = history::current_outcome(&self.status).unwrap_or(RevisionOutcome::Untried);
-        history::set_update(&mut self.status, hash, None, self.now);
+        history::set_update(&mut self.status, hash, Origin::default(), self.now);
         let epoch = self.next_epoch();
         self.state = RolloutStatus {
             attempt: self.attempt_name(epoch),
@@ -219,6 +241,15 @@ impl<'a> Rollout<'a> {
             ..RolloutStatus::default()
         };
         self.complete(outcome);
+    }
+
+    /// Ends a rotation that has failed. The edit that it had set aside stays so.
+    pub fn give_up_rotation(&mut self, current: &str) {
+        let set_aside = self.state.internal.set_aside.take();
+        let aborted_content = self.state.internal.aborted_content.take();
+        self.return_to_current(current);
+        self.state.internal.set_aside = set_aside;
+        self.state.internal.aborted_content = aborted_content;
     }
 
     /// Goes on without the current revision, because its Secret is gone.

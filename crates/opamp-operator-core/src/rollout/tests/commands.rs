@@ -18,6 +18,45 @@ use crate::{
 };
 
 #[test]
+fn promotion_of_an_aborted_edit_has_the_present_values_of_its_secrets() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("second").run(10);
+    fleet.command(Abort).run(10);
+    fleet.edit("second+1").run(10);
+    assert_eq!((fleet.command(Promote).run(600), fleet.having("second+1").len()), (Completed, 20));
+}
+
+#[test]
+fn abort_holds_if_the_secret_has_changed_before_it() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("second").run(10);
+    fleet.fleet.spec.rollout.paused = true;
+    fleet.edit("second+1").run(10);
+    fleet.command(Abort).run(10);
+    fleet.fleet.spec.rollout.paused = false;
+    assert_eq!((fleet.run(600), fleet.received.get("second+1")), (RolloutAborted, None));
+}
+
+#[test]
+fn abort_holds_after_a_rotation_has_failed() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("second").run(10);
+    fleet.command(Abort).run(10);
+    fleet.edit("second+wrong").rotated = Some("bad");
+    fleet.command(Rotate).run(60);
+    fleet.edit("second").rotated = None;
+    assert_eq!((fleet.run(600), fleet.having("first").len()), (RolledBack, 20));
+}
+
+#[test]
+fn aborted_password_does_not_hold_back_its_correction() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.edit("first+typo").run(10);
+    fleet.command(Abort).run(10);
+    assert_eq!((fleet.edit("first+1").run(600), fleet.having("first+1").len()), (Completed, 20));
+}
+
+#[test]
 fn old_promotion_does_not_apply_to_another_revision_with_the_same_number() {
     let mut before = ScriptedFleet::twenty();
     before.edit("second").run(10);
