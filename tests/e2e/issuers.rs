@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use opamp::messages::{
-    AgentToServer, CertificateRequest, ConnectionSettingsRequest, OpAmpConnectionSettingsRequest, ServerToAgent,
-};
+use opamp::messages::{AgentToServer, CertificateRequest, ConnectionSettingsRequest, OpAmpConnectionSettingsRequest};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType,
 };
@@ -179,8 +177,13 @@ fn plain() -> CertificateParams {
     parameters
 }
 
-fn assert_refused(case: &str, answer: &ServerToAgent) {
-    assert_eq!(error_kind(answer), Some(BAD_REQUEST), "{case}: {answer:?}");
+/// Waits for the next error. The server may push an offer at any time, so that need not be its next message.
+async fn assert_refused(case: &str, socket: &mut Socket) {
+    let mut answer = socket.answer().await;
+    while answer.error_response.is_none() && answer.remote_config.is_some() {
+        answer = socket.answer().await;
+    }
+    assert_eq!(error_kind(&answer), Some(BAD_REQUEST), "{case}: {answer:?}");
     let message = answer.error_response.as_ref().map(|error| error.error_message.as_str()).unwrap_or_default();
     assert!(message.contains("the fleet's issuer copies names from the certificate request: "), "{case}: {message}");
 }
@@ -195,7 +198,6 @@ async fn rejects_csrs_with_foreign_names_before_asking_cert_manager() {
     let open = json!({"spec": {"enrollment": {"methods": ["Anonymous"]}}});
     scenario.patch(Kind::Fleet, "edge", open).await;
     fleet_is_served(&operator).await;
-    // Otherwise the first revision arrives in place of an answer.
     scenario.fleet_is_ready("edge", SOON).await;
 
     let uid = new_uid();
@@ -205,8 +207,8 @@ async fn rejects_csrs_with_foreign_names_before_asking_cert_manager() {
     let mut number = 1;
     for (case, parameters) in foreign() {
         number += 1;
-        let answer = socket.exchange(&asking(heartbeat(&uid, number), &parameters)).await;
-        assert_refused(case, &answer);
+        socket.send(&asking(heartbeat(&uid, number), &parameters)).await.expect("the server takes the message");
+        assert_refused(case, &mut socket).await;
     }
     let selector = format!("opamp.dev/agent={}", uid_text(&uid));
     let kind = "certificaterequests.cert-manager.io";
