@@ -19,7 +19,7 @@ mod parts;
 pub mod reporter;
 mod sent_attributes;
 mod snapshot;
-mod stalls;
+pub mod stalls;
 #[cfg(test)]
 mod tests;
 mod versions;

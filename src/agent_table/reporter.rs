@@ -83,6 +83,7 @@ pub struct Reporter {
     pub holder: HolderIdentity,
     pub local: Arc<dyn LocalFacts>,
     pub changed: Arc<ChangedAgents>,
+    pub stalls: Arc<Stalls>,
     /// The table of this replica, which accepts batches while it leads.
     pub table: Arc<AgentTable>,
     pub client: ReplicaClient,
@@ -97,7 +98,6 @@ struct Reporting<'a> {
     reporter: &'a Reporter,
     sequence: u64,
     confirmed_at: &'a Mutex<Instant>,
-    stalls: &'a Mutex<Stalls>,
     sent: SentAttributes,
     /// The leader's time in its last receipt.
     accepted_at: Option<Timestamp>,
@@ -107,20 +107,13 @@ impl Reporter {
     /// Reports until the future is dropped.
     pub async fn run(self) {
         let confirmed_at = Mutex::new(now().instant);
-        let stalls = Mutex::new(Stalls::new(now()));
         let sent = SentAttributes::default();
-        let reporting = Reporting {
-            reporter: &self,
-            sequence: 0,
-            confirmed_at: &confirmed_at,
-            stalls: &stalls,
-            sent,
-            accepted_at: None,
-        };
+        let reporting =
+            Reporting { reporter: &self, sequence: 0, confirmed_at: &confirmed_at, sent, accepted_at: None };
         let observe_stalls = async {
             loop {
+                self.stalls.observe(now());
                 sleep(BATCH_INTERVAL).await;
-                stalls.lock().observe(now());
             }
         };
         tokio::join!(reporting.run(), self.follow_contact(&confirmed_at), observe_stalls);
@@ -287,13 +280,12 @@ impl Reporting<'_> {
                 repeated.push(change);
                 continue;
             }
-            let Some(mut facts) = local.facts(change.uid) else {
+            let Some(facts) = local.facts(change.uid) else {
                 bytes += REMOVAL_BYTES;
                 self.sent.forget(change.uid);
                 batch.removed.push(*change.uid.as_bytes());
                 continue;
             };
-            self.stalls.lock().backdate_disconnect(&mut facts);
             bytes += facts.memory_bytes();
             if *leader == Leader::This {
                 // The table shares the facts with the bridge.
@@ -321,7 +313,7 @@ impl Reporting<'_> {
             sequence: self.sequence,
             listing,
             created_at: self.accepted_at.and_then(|accepted_at| accepted_at.checked_add(since_receipt).ok()),
-            backlog: self.stalls.lock().unread_for(now()),
+            backlog: self.reporter.stalls.unread_for(now()),
             is_cut_off: self.reporter.table.fleets.contact() == Contact::CutOff,
             changed: Vec::new(),
             with_same_attributes: Vec::new(),

@@ -3,11 +3,11 @@
 //! Its sockets then contain what agents have said in the meantime. Until it has read them, its facts are old. Otherwise
 //! the time of the stall would count as soak, also for an agent that has died during it.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use opamp::time::Now;
-use opamp_operator_core::agent_facts::AgentFacts;
+use parking_lot::Mutex;
 
 /// A longer time between two observations is a stall. The reporter observes four times a second.
 const STALL: Duration = Duration::from_secs(2);
@@ -15,9 +15,14 @@ const STALL: Duration = Duration::from_secs(2);
 /// How long the replica needs after a stall to read its sockets, and to send the changes.
 const RECOVERY: Duration = Duration::from_secs(3);
 
-/// When the process has last run, and its last stall.
-pub(super) struct Stalls {
-    observed_at: Now,
+/// When the process has last run, and its last stall. The reporter observes, and the bridge asks.
+#[derive(Default)]
+pub struct Stalls(Mutex<Observations>);
+
+#[derive(Default)]
+struct Observations {
+    /// `None` until the reporter runs.
+    observed_at: Option<Now>,
     last: Option<Stall>,
 }
 
@@ -28,40 +33,42 @@ struct Stall {
 }
 
 impl Stalls {
-    pub fn new(now: Now) -> Self {
-        Self { observed_at: now, last: None }
-    }
-
     /// Records that the process runs.
-    pub fn observe(&mut self, now: Now) {
-        if now.instant.saturating_duration_since(self.observed_at.instant) > STALL {
-            let unfinished = self.recovering_from(self.observed_at);
-            self.last = Some(Stall { began: unfinished.map_or(self.observed_at, |stall| stall.began), ended: now });
-        }
-        self.observed_at = now;
+    pub(super) fn observe(&self, now: Now) {
+        let mut observations = self.0.lock();
+        observations.last = observations.last_stall(now);
+        observations.observed_at = Some(now);
     }
 
     /// Returns for how long agents may have said something that this replica has not read.
-    pub fn unread_for(&mut self, now: Now) -> Duration {
-        self.observe(now);
-        let stall = self.recovering_from(now);
-        stall.map_or(Duration::ZERO, |stall| now.instant.saturating_duration_since(stall.began.instant))
+    pub(super) fn unread_for(&self, now: Now) -> Duration {
+        self.recent(now).map_or(Duration::ZERO, |stall| now.instant.saturating_duration_since(stall.began.instant))
     }
 
-    /// If the replica has noticed a disconnect right after a stall, moves it to the last time at which the agent was
-    /// known to be there.
-    pub fn backdate_disconnect(&self, facts: &mut Arc<AgentFacts>) {
-        let Some(Stall { began, ended }) = self.last else { return };
-        let Some(left) = facts.connected.filter(|connected| !connected.is_true()) else { return };
-        let recovered_at = ended.wall.checked_add(RECOVERY).unwrap_or(Timestamp::MAX);
-        if (began.wall..recovered_at).contains(&left.since)
-            && let Some(left) = &mut Arc::make_mut(facts).connected
-        {
-            left.since = began.wall;
+    /// Right after a stall, returns the last time at which agents were known to be there.
+    pub fn unread_since(&self, now: Now) -> Option<Timestamp> {
+        Some(self.recent(now)?.began.wall)
+    }
+
+    fn recent(&self, now: Now) -> Option<Stall> {
+        self.0.lock().last_stall(now).filter(|stall| stall.is_recent(now))
+    }
+}
+
+impl Observations {
+    /// Includes a stall that has ended just now, and that the reporter has not observed yet.
+    fn last_stall(&self, now: Now) -> Option<Stall> {
+        let observed_at = self.observed_at?;
+        if now.instant.saturating_duration_since(observed_at.instant) <= STALL {
+            return self.last;
         }
+        let unfinished = self.last.filter(|stall| stall.is_recent(observed_at));
+        Some(Stall { began: unfinished.map_or(observed_at, |stall| stall.began), ended: now })
     }
+}
 
-    fn recovering_from(&self, now: Now) -> Option<Stall> {
-        self.last.filter(|stall| now.instant < stall.ended.instant + RECOVERY)
+impl Stall {
+    fn is_recent(&self, now: Now) -> bool {
+        now.instant < self.ended.instant + RECOVERY
     }
 }

@@ -464,18 +464,16 @@ fn agent_whose_attributes_do_not_fit_is_unknown_until_they_do() {
 #[test]
 fn time_in_which_a_replica_did_not_run_is_no_soak() {
     let mut leader = Leader::new();
-    let mut stalls = Stalls::new(leader.now);
-    assert_eq!(stalls.unread_for(leader.wait(1).now), Duration::ZERO);
-    let unread = [10, 2, 1].map(|seconds| stalls.unread_for(leader.wait(seconds).now).as_secs());
-    assert_eq!(unread, [10, 12, 0]);
+    let stalls = Stalls::default();
+    stalls.observe(leader.wait(1).now);
+    assert_eq!(stalls.unread_since(leader.wait(1).now), None);
+    assert_eq!(stalls.unread_since(leader.wait(9).now), Some(START + Duration::from_secs(1)));
 
-    for (noticed, left) in [(0, 0), (11, 1), (14, 14)] {
-        let noticed_at = START + Duration::from_secs(noticed);
-        let connected = Some(ConditionFacts::next(None, AgentReason::ConnectionClosed, noticed_at));
-        let mut agent = Arc::new(AgentFacts { connected, ..leader.agent(1) });
-        stalls.backdate_disconnect(&mut agent);
-        assert_eq!(agent.connected.unwrap().since, START + Duration::from_secs(left), "{noticed}");
-    }
+    let unread = [0, 2, 1].map(|seconds| {
+        stalls.observe(leader.wait(seconds).now);
+        stalls.unread_for(leader.now).as_secs()
+    });
+    assert_eq!(unread, [10, 12, 0]);
 }
 
 #[test]

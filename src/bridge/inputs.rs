@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use super::registry::ClientSize;
 use crate::{
+    agent_table::stalls::Stalls,
     authentication::principal::Principal,
     certificates::{
         certificate_cache::certificate_to_offer,
@@ -51,6 +52,7 @@ pub struct AgentInputs<'a> {
     pub shared_offers: &'a SharedOffers,
     /// Texts that many agents have in common, such as the names of their fleet and of their components.
     pub shared_texts: &'a Mutex<Interner>,
+    pub stalls: &'a Stalls,
     pub fleets: Arc<FleetSnapshot>,
     pub trust: Arc<TrustSnapshot>,
     /// The agent's objects in all namespaces.

@@ -79,7 +79,7 @@ use self::{
     pending_approvals::PendingApprovals, registry::AgentRegistry, submission_queue::SubmissionQueue,
 };
 use crate::{
-    agent_table::changed_agents::ChangedAgents,
+    agent_table::{changed_agents::ChangedAgents, stalls::Stalls},
     agents::{cache::AgentCache, writer::StatusWriter},
     authentication::audit::AccessAuditLog,
     certificates::{audit::CertificateAuditLog, certificate_cache::CertificateCache, trust_store::TrustStore},
@@ -112,6 +112,8 @@ pub struct BridgeDependencies {
     pub writer: StatusWriter,
     /// The agents whose facts the leader does not know yet.
     pub changed_agents: Arc<ChangedAgents>,
+    /// Whether this process has just not run for a while.
+    pub stalls: Arc<Stalls>,
     /// Stores effective configurations.
     pub effective_configs: Store,
     /// Authenticates clients and checks whether their credentials are still valid.

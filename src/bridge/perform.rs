@@ -107,6 +107,7 @@ impl Bridge {
             listener: &self.parts.listener,
             shared_offers: &self.shared_offers,
             shared_texts: &self.shared_texts,
+            stalls: &self.parts.stalls,
             fleets: self.parts.fleet_cache.load(),
             trust: self.parts.trust.snapshot(),
             objects: self.parts.agent_cache.get(&uid),

@@ -19,6 +19,7 @@ use crate::{
         AgentTable,
         changed_agents::ChangedAgents,
         reporter::{Leader, Reporter},
+        stalls::Stalls,
     },
     agents::{
         cache::AgentCache,
@@ -177,6 +178,7 @@ pub struct ServingParts {
     pub replica_certificate: ReplicaCertificate,
     pub replica_client: ReplicaClient,
     pub changed_agents: Arc<ChangedAgents>,
+    pub stalls: Arc<Stalls>,
     pub table: Arc<AgentTable>,
     pub leader: watch::Sender<Option<Leader>>,
     pub reported_until: watch::Sender<Option<Instant>>,
@@ -212,8 +214,10 @@ impl ServingParts {
         authenticator.register_metrics(metrics);
         let requests = CertificateRequestSubmitter::new(client.clone(), certificates.clone(), trust.clone());
         let changed_agents = Arc::<ChangedAgents>::default();
+        let stalls = Arc::<Stalls>::default();
         let dependencies = bridge::BridgeDependencies {
             changed_agents: Arc::clone(&changed_agents),
+            stalls: Arc::clone(&stalls),
             fleet_cache: Arc::clone(&fleet_cache),
             agent_cache: agents.clone(),
             writer: writer.clone(),
@@ -244,6 +248,7 @@ impl ServingParts {
             replicas,
             replica_certificate,
             changed_agents,
+            stalls,
         };
         Ok((parts, fleet_watcher))
     }
@@ -272,6 +277,7 @@ impl ServingParts {
             holder: settings.holder.clone(),
             local: bridge.clone(),
             changed: Arc::clone(&self.changed_agents),
+            stalls: Arc::clone(&self.stalls),
             table: Arc::clone(&self.table),
             client: self.replica_client.clone(),
             leader: self.leader.clone(),

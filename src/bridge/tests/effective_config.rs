@@ -73,6 +73,7 @@ impl Bench {
         let certificates = CertificateCache::new(&Scope::All);
         let dependencies = BridgeDependencies {
             changed_agents: Arc::default(),
+            stalls: Arc::default(),
             fleet_cache: Arc::clone(&fleet_cache),
             agent_cache: index,
             writer,

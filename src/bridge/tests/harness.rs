@@ -126,6 +126,7 @@ impl Replica {
             agent_cache: index.clone(),
             writer: writer.clone(),
             changed_agents: Arc::default(),
+            stalls: Arc::default(),
             effective_configs: texts,
             credentials: Arc::clone(&credentials) as Arc<dyn CredentialVerifier>,
             certificates: certificates.clone(),

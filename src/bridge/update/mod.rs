@@ -92,6 +92,7 @@ impl<'a> AgentUpdate<'a> {
 
     /// Ends the decision and returns its actions.
     pub fn finish(mut self) -> AgentActions {
+        self.backdate_disconnect();
         self.update_facts();
         self.schedule_commands();
         self.state.record_memory();
@@ -116,6 +117,16 @@ impl<'a> AgentUpdate<'a> {
             self.act(AgentAction::SetDeadline(deadline));
         }
         self.actions
+    }
+
+    /// An agent that is found gone right after a stall may have left at its beginning. Its facts and its object must both
+    /// say so, because the leader takes whichever it gets first.
+    fn backdate_disconnect(&mut self) {
+        let has_just_left =
+            self.state.session.presence().and_then(|it| it.end).is_some_and(|(at, _)| at == self.now.wall);
+        if has_just_left && let Some(last_seen) = self.inputs.stalls.unread_since(self.now) {
+            self.state.session.backdate_end(last_seen);
+        }
     }
 
     fn urgency_of_write(&self) -> Option<Urgency> {

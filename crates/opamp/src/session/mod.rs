@@ -214,6 +214,15 @@ impl Session {
         self.polls_elsewhere && report.is_some_and(|report| !report.hash.is_empty())
     }
 
+    /// Records that the agent may have disconnected as early as this time, but not before it connected.
+    pub fn backdate_end(&mut self, time: Timestamp) {
+        if let Some(presence) = &mut self.presence
+            && let Some((end, _)) = &mut presence.end
+        {
+            *end = time.max(presence.since).min(*end);
+        }
+    }
+
     /// Returns the agent's current or last presence. `None` if the agent has sent no message yet, or only a request for
     /// a new instance UID.
     #[must_use]
