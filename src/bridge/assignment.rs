@@ -202,6 +202,12 @@ impl AgentAssignment {
         }
     }
 
+    /// Looks at the agent again, because another replica may have given it the update.
+    pub fn reconsider(&mut self) {
+        self.lacks_update = false;
+        self.invalidate();
+    }
+
     /// Returns whether the agent comes from another replica, and is known not to have the update.
     pub fn lacks_update(&self) -> bool {
         self.lacks_update

@@ -414,8 +414,10 @@ pub fn received<'a>(
         let config = report.and_then(|report| report.hash.as_slice().try_into().ok()).map(OfferHash::from_digest);
         let recorded = facts.or_else(|| Some(&object?.facts)).filter(|facts| has_answered(facts));
         let recorded = recorded.and_then(|facts| Some(&*facts.revision.as_ref()?.hash));
+        let sent = facts.and_then(|facts| facts.revision.as_ref()).filter(|it| it.delivery == Delivery::Sent);
+        let sent = sent.map(|revision| &*revision.hash);
         return match config {
-            Some(config) if !assignment.lacks_update() => Received::Unknown { recorded, config },
+            Some(config) if !assignment.lacks_update() => Received::Unknown { recorded, sent, config },
             Some(_) | None => recorded.map_or(Received::Nothing, Received::Delivered),
         };
     }
@@ -425,7 +427,7 @@ pub fn received<'a>(
     let has_files = offered.is_some() && offered == session.last_sent(OfferKind::RemoteConfig);
     let was_sent = match revision.delivery {
         Delivery::Awaited => false,
-        // Perhaps only its packages or settings.
+        // It keeps the update even if it was sent only its packages or settings.
         Delivery::Sent => true,
         // An object does not say what was sent.
         Delivery::NotNeeded => has_files,

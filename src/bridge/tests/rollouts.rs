@@ -360,3 +360,22 @@ async fn agent_that_polls_keeps_a_stopped_update_that_another_replica_has_sent()
     advance(Duration::from_secs(60)).await;
     assert_eq!(offered(&replica.poll(&agent.report_of(&update, State::Applied))), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_polls_is_recognised_when_another_replica_gives_it_a_stopped_first_revision() {
+    let mut stopped = rolling(2, 3, MOST);
+    let Offering::Revisions(revisions) = &mut stopped[0].offering else { panic!("revisions") };
+    revisions.current = None;
+    Arc::make_mut(revisions.attempt.as_mut().unwrap()).is_stopped = true;
+    let replica = Replica::alone(stopped);
+    let late_replica = Replica::alone(rolling(2, 3, MOST));
+    let mut agent = Agent::new();
+    let update = offered(&late_replica.poll(&agent.report())).unwrap();
+    replica.poll(&agent.report_of(&[7; 32], State::Applied));
+    replica.settled().await;
+
+    let _to_another_replica = agent.heartbeat();
+    replica.poll(&agent.report_of(&update, State::Applied));
+    replica.settled().await;
+    assert_eq!(replica.facts(agent.uid).unwrap().progress, OfferProgress::Applied);
+}

@@ -70,7 +70,10 @@ impl AgentUpdate<'_> {
             self.state.clients.record_other(client.clone());
         }
         let may_have_other_revision = has_config_status && self.state.session.is_configured_elsewhere();
-        if processed.has_new_attributes || may_have_other_revision {
+        if may_have_other_revision {
+            self.state.assignment.reconsider();
+        }
+        if processed.has_new_attributes {
             self.state.assignment.invalidate();
         }
         processed

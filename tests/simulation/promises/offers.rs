@@ -31,7 +31,10 @@ impl Promises {
         // The health of an agent that is ill with the last good revision says nothing about the next one.
         let was_ill = |member| self.troubles(member, truth.now.saturating_sub(seconds(40))).next().is_some();
         let is_no_witness = |(member, other): (usize, &Agent)| was_ill(member) || !other.is_connected(truth.now);
-        if truth.harms.of(content) == Some(Harm::Unhealthy) && was_ill(agent) && truth.members(number).all(is_no_witness) {
+        if truth.harms.of(content) == Some(Harm::Unhealthy)
+            && was_ill(agent)
+            && truth.members(number).all(is_no_witness)
+        {
             self.fleets[number].forced.insert(content);
         }
         let fleet = &self.fleets[number];

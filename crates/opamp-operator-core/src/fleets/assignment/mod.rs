@@ -52,6 +52,8 @@ pub enum Received<'a> {
     Unknown {
         /// The short hash of the revision in its Agent object, which may be out of date.
         recorded: Option<&'a str>,
+        /// The short hash of a revision of which this replica has sent something, without an answer so far.
+        sent: Option<&'a str>,
         /// The hash of the configuration that it reports.
         config: OfferHash,
     },
@@ -361,6 +363,8 @@ impl FleetSnapshot {
             Received::Unknown { config, .. } if changes_only_files(revisions.current.as_deref(), chosen) => {
                 Ok(Choice { revision: chosen, only_if_config_is: Some(config) })
             }
+            // Its configuration does not show whether it has the packages or the settings.
+            Received::Unknown { sent, .. } if sent == Some(&update) => choose(chosen),
             Received::Nothing | Received::Assigned(_) | Received::Delivered(_) | Received::Unknown { .. } => {
                 choose(revisions.current.as_ref().ok_or(NoOffer::NoRevision)?)
             }

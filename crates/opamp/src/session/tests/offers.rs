@@ -167,8 +167,10 @@ fn two_servers_that_disagree_do_not_undo_each_other_at_every_poll() {
     assert_eq!(offered(&mut harness, HTTP, full(0)).as_deref(), Some("a"));
     // The missing messages went to a server that offers "b".
     assert_eq!(offered(&mut harness, HTTP, full(3).status("b", Applied)), None);
-    harness.later(40);
-    assert_eq!(offered(&mut harness, HTTP, full(4).status("b", Applied)).as_deref(), Some("a"));
+    harness.later(15);
+    assert_eq!(offered(&mut harness, HTTP, say(4)).as_deref(), Some("a"));
+    harness.later(15);
+    assert_eq!(offered(&mut harness, HTTP, full(7).status("b", Applied)), None);
 }
 
 #[test]
