@@ -33,6 +33,10 @@ use crate::kubernetes::leases::{HolderIdentity, KnownReplica};
 /// After this time without a batch, the agents of a replica are unknown. It sends four each second.
 const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 
+/// After a silence of this length, the agents of a replica get time to catch up. Shorter ones may be frequent under
+/// load, and must not keep a rollout from failing.
+const LONG_SILENCE: Duration = Duration::from_secs(15);
+
 /// How long the agents of a replica that is gone stay in the table. A replica keeps a disconnected agent as long.
 const RETENTION: Duration = Duration::from_secs(600);
 
@@ -49,6 +53,8 @@ pub(super) struct ReplicaParts {
     interner: Interner,
     /// Grows with each change of any facts.
     generation: u64,
+    /// See [`News::resumed_at`].
+    resumed_at: Option<Timestamp>,
 }
 
 /// What one replica has reported.
@@ -63,6 +69,8 @@ struct Part {
     late_moves: BTreeSet<InstanceUid>,
     sequence: u64,
     heard_at: Instant,
+    /// When the last batch has arrived that was in time, and did not say that the replica is cut off.
+    reported_at: Instant,
     /// The facts contain everything that has happened until then.
     news_until: Timestamp,
     state: PartState,
@@ -81,7 +89,7 @@ impl ReplicaParts {
     /// Creates a table without parts. The clients of the agents pay for it from this budget.
     pub fn new(budget: MemoryBudget) -> Self {
         let payments = Payments { budget, reservations: HashMap::new() };
-        Self { parts: BTreeMap::new(), payments, interner: Interner::default(), generation: 0 }
+        Self { parts: BTreeMap::new(), payments, interner: Interner::default(), generation: 0, resumed_at: None }
     }
 
     pub fn generation(&self) -> u64 {
@@ -123,6 +131,12 @@ impl ReplicaParts {
         part.enter(state, fleets);
         part.sequence = sequence;
         part.heard_at = now.instant;
+        if state == PartState::Reporting {
+            if now.instant.saturating_duration_since(part.reported_at) >= LONG_SILENCE {
+                self.resumed_at = Some(now.wall);
+            }
+            part.reported_at = now.instant;
+        }
         part.news_until = created_at.checked_sub(backlog).unwrap_or(Timestamp::MIN);
 
         for facts in removed.iter().filter_map(|uid| part.agents.remove(&InstanceUid::from_wire(uid)?)) {
@@ -276,6 +290,7 @@ impl ReplicaParts {
             until,
             coverage: if is_complete { Coverage::Complete } else { Coverage::Partial },
             silent_replicas: silent.map(|holder| holder.replica.clone()).collect(),
+            resumed_at: self.resumed_at,
         }
     }
 
@@ -333,6 +348,7 @@ impl Part {
             late_moves: BTreeSet::new(),
             sequence: 0,
             heard_at: now.instant,
+            reported_at: now.instant,
             news_until: now.wall,
             state: PartState::Reporting,
         }

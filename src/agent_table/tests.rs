@@ -477,6 +477,15 @@ fn time_in_which_a_replica_did_not_run_is_no_soak() {
 }
 
 #[test]
+fn news_says_when_a_long_silence_has_ended() {
+    let mut leader = Leader::listed();
+    leader.wait(14).report("a", []);
+    assert_eq!(leader.review().resumed_at, None);
+    leader.wait(1).report("b", []);
+    assert_eq!(leader.review().resumed_at, Some(START + Duration::from_secs(15)));
+}
+
+#[test]
 fn batch_that_was_held_up_is_as_old_as_when_it_was_created() {
     let mut leader = Leader::listed();
     let held_up = leader.wait(1).batch("a", Listing::Complete, []);

@@ -12,6 +12,8 @@ pub struct News {
     pub coverage: Coverage,
     /// The names of the replicas from which news is missing.
     pub silent_replicas: Vec<String>,
+    /// When a replica has last returned from a long silence.
+    pub resumed_at: Option<Timestamp>,
 }
 
 /// Whether the leader has heard of all agents.
@@ -27,6 +29,6 @@ impl News {
     /// Returns the news if all replicas have reported everything until this time.
     #[must_use]
     pub const fn complete(until: Timestamp) -> Self {
-        Self { until, coverage: Coverage::Complete, silent_replicas: Vec::new() }
+        Self { until, coverage: Coverage::Complete, silent_replicas: Vec::new(), resumed_at: None }
     }
 }

@@ -196,6 +196,7 @@ fn criteria<'a>(step: &Step<'a>, order: &AgentOrder) -> StepCriteria<'a> {
         progress_deadline: duration::parse(&strategy.progress_deadline).unwrap_or_default(),
         step_started_at: step.started_at(),
         observed_since: step.started_at().max(step.inputs.leading_since),
+        resumed_at: step.inputs.news.resumed_at,
         timeout: Timestamp::MAX,
         now: step.inputs.news.until,
     };

@@ -100,6 +100,8 @@ pub(super) struct StepCriteria<'a> {
     /// No deadline starts earlier: the step has begun, or this replica has become the leader. After an outage of the
     /// operator, agents need time to return.
     pub observed_since: Timestamp,
+    /// When a replica has last returned from a long silence. Its agents could not be served meanwhile.
+    pub resumed_at: Option<Timestamp>,
     /// When all agents that are still pending have failed.
     pub timeout: Timestamp,
     /// The time until which the facts are complete.
@@ -289,7 +291,10 @@ impl StepCriteria<'_> {
 
     /// Returns the verdict of an agent that fails once its state has lasted for the progress deadline.
     pub fn fails_if_it_lasts<'a>(&self, since: Timestamp, failure: Failure<'a>) -> Verdict<'a> {
-        let end = after(since.max(self.observed_since), self.progress_deadline);
+        let mut end = after(since.max(self.observed_since), self.progress_deadline);
+        if let Some(resumed_at) = self.resumed_at {
+            end = end.max(after(resumed_at, self.progress_deadline.min(RETURN_PERIOD)));
+        }
         if end <= self.now { Verdict::Failed(failure) } else { Verdict::Pending(end) }
     }
 

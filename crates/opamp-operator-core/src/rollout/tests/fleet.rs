@@ -65,6 +65,7 @@ pub struct ScriptedFleet {
     pub failing_templates: usize,
     /// How far the news lags behind.
     pub news_age: SignedDuration,
+    pub resumed_at: Option<Timestamp>,
     pub coverage: Coverage,
     pub leading_since: Timestamp,
     pub now: Timestamp,
@@ -90,6 +91,7 @@ impl ScriptedFleet {
             received,
             failing_templates: 0,
             news_age: SignedDuration::ZERO,
+            resumed_at: None,
             coverage: Coverage::Complete,
             leading_since: now,
             now,
@@ -237,7 +239,12 @@ impl ScriptedFleet {
             members: &self.members,
             affected: Some(&affected.collect::<Vec<_>>()),
             unchanged: None,
-            news: &News { until: self.now - self.news_age, coverage: self.coverage, silent_replicas: Vec::new() },
+            news: &News {
+                until: self.now - self.news_age,
+                coverage: self.coverage,
+                silent_replicas: Vec::new(),
+                resumed_at: self.resumed_at,
+            },
             is_current_lost: false,
             leading_since: self.leading_since,
         };

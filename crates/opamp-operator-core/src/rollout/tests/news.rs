@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use jiff::SignedDuration;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use opamp_operator_api::{
     condition::ConditionStatus,
     reasons::{
@@ -37,6 +38,20 @@ fn step_neither_passes_nor_fails_while_one_of_its_agents_is_unknown() {
 
     fleet.agent(canary).is_unknown = false;
     assert_eq!(fleet.run(20), Completed);
+}
+
+#[test]
+fn agent_gets_time_to_return_after_its_replica_was_silent_beyond_the_deadline() {
+    let (mut fleet, canary) = with_canary();
+    fleet.fleet.spec.rollout.max_failures = IntOrString::Int(0);
+    fleet.set_connected([canary], ConditionStatus::False);
+    fleet.agent(canary).is_unknown = true;
+    fleet.run(600);
+
+    fleet.agent(canary).is_unknown = false;
+    fleet.resumed_at = Some(fleet.now);
+    assert_eq!(fleet.run(25), RollingOut);
+    assert_eq!(fleet.run(10), RolledBack);
 }
 
 #[test]
