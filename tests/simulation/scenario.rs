@@ -170,9 +170,12 @@ impl Scenario {
         let kinds =
             some_of::<EventKind>(&[command, hold, loss, members, agent, agent, replica, replica, cluster], random);
         let mut now = FIRST_EVENT;
-        for _ in 0..random.random_range(1..=4) {
-            scenario.events.push((now, edit(random)));
-            let until_next = between(3, 40, random);
+        let planned = planned_edits(seed, random);
+        let edits = if planned.is_empty() { random.random_range(1..=4_u32) as usize } else { planned.len() };
+        for number in 0..edits {
+            let (edit, until_next) =
+                planned.get(number).copied().unwrap_or_else(|| (edit(random), between(3, 40, random)));
+            scenario.events.push((now, Event::Edit(edit)));
             for _ in 0..random.random_range(0..=4) {
                 // A fault matters most just before an edit, and during its first step.
                 let latest = if random.random_bool(0.5) { seconds(12) } else { until_next + seconds(4) };
@@ -201,16 +204,31 @@ pub fn between(shortest: u64, longest: u64, random: &mut Random) -> Duration {
     Duration::from_millis(random.random_range(shortest * 1_000..=longest * 1_000))
 }
 
-fn edit(random: &mut Random) -> Event {
-    let harm = Some(one_of([Harm::Refused, Harm::Unhealthy, Harm::CrashLoop, Harm::Exit], random));
-    Event::Edit(match random.random_range(0..20) {
+/// Returns two edits that belong together, and the time after each. Chance would rarely bring them about.
+fn planned_edits(seed: u64, random: &mut Random) -> Vec<(Edit, Duration)> {
+    match seed % 20 {
+        // A version that has worked before returns, and works no longer.
+        7 => vec![(Edit::NewVersion(None), seconds(60)), (Edit::Back(Some(harm(random))), seconds(20))],
+        // The fix for a bad edit is bad too.
+        17 => vec![(Edit::NewVersion(Some(Harm::Unhealthy)), between(5, 25, random)); 2],
+        _ => Vec::new(),
+    }
+}
+
+fn harm(random: &mut Random) -> Harm {
+    one_of([Harm::Refused, Harm::Unhealthy, Harm::CrashLoop, Harm::Exit], random)
+}
+
+fn edit(random: &mut Random) -> Edit {
+    let harm = Some(harm(random));
+    match random.random_range(0..20) {
         0..6 => Edit::NewVersion(None),
         6..14 => Edit::NewVersion(harm),
         14 => Edit::Back(None),
         15..17 => Edit::Back(harm),
         17..19 => Edit::RightPassword,
         _ => Edit::WrongPassword,
-    })
+    }
 }
 
 fn for_fleet<const N: usize>(events: [FleetEvent; N], random: &mut Random, scenario: &Scenario) -> Event {
