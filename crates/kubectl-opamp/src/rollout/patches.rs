@@ -57,6 +57,9 @@ fn explain(obstacle: Obstacle, fleet: &AgentFleet) -> String {
             format!("fleet {name} is already rolled back; to start again: {}", run("rollout retry"))
         }
         Obstacle::AtOnce => format!("fleet {name} already offers the update to all agents"),
+        Obstacle::NewValues => {
+            format!("Secrets of fleet {name} have changed since the abort; first run: {}", run("rollout retry"))
+        }
         Obstacle::OtherStep => format!("fleet {name} has passed that step"),
         Obstacle::Progressing => {
             format!("fleet {name} has a rollout in progress; wait for its end, or first run: {}", run("rollout abort"))

@@ -137,7 +137,7 @@ struct Planner<'a> {
     deadline: Option<Timestamp>,
 }
 
-impl<'a> Planner<'a> {
+impl Planner<'_> {
     /// Records what has become known about the current revision.
     fn follow_evidence(&mut self) {
         // The update cannot be compared with it, and nothing can return to it.
@@ -222,7 +222,7 @@ impl<'a> Planner<'a> {
         match self.command() {
             None => {}
             Some(RolloutVerb::Abort) => self.rollout.abort(),
-            Some(RolloutVerb::Promote) => self.promote(),
+            Some(RolloutVerb::Promote) => self.rollout.promote(),
             Some(RolloutVerb::Retry) => self.retry(),
             Some(RolloutVerb::Rotate) => self.rotate(),
             Some(RolloutVerb::Continue(_)) => self.resume(),
@@ -247,27 +247,16 @@ impl<'a> Planner<'a> {
         Some(verb)
     }
 
-    /// Returns the revision that a retry or a promotion is meant for, if Secrets have been rotated since the update.
-    fn wanted_instead_of_update(&self) -> Option<&'a str> {
-        let is_set_aside = self.rollout.state.internal.set_aside.is_some();
-        let is_about_rotation = self.rollout.is_rotation() && self.rollout.state.phase != RolloutPhase::Completed;
-        if is_set_aside && !is_about_rotation { self.inputs.wanted } else { None }
-    }
-
-    fn promote(&mut self) {
-        match self.wanted_instead_of_update() {
-            Some(wanted) => self.start(wanted, RolloutPace::AtOnce),
-            None => self.rollout.promote(),
-        }
-    }
-
     fn retry(&mut self) {
-        if let Some(wanted) = self.wanted_instead_of_update() {
-            self.start(wanted, RolloutPace::Stepwise);
-            self.rollout.mark_retry();
-        } else if self.rollout.state.phase != RolloutPhase::Completed {
+        let is_about_rotation = self.rollout.is_rotation() && self.rollout.state.phase != RolloutPhase::Completed;
+        if is_about_rotation || self.rollout.state.internal.set_aside.is_none() {
             self.rollout.retry();
+            return;
         }
+        // Secrets have been rotated in between, so the revision that the user means is not the update.
+        let Some(wanted) = self.inputs.wanted else { return };
+        self.start(wanted, RolloutPace::Stepwise);
+        self.rollout.mark_retry();
     }
 
     fn rotate(&mut self) {

@@ -5,7 +5,9 @@ use kube_core::ResourceExt as _;
 use opamp_operator_api::{
     agent_fleet::AgentFleet,
     freeze::Freeze,
-    rollout::{ROLLOUT_ANNOTATION, RolloutCommand, RolloutPace, RolloutPhase, RolloutStatus, RolloutVerb},
+    rollout::{
+        ROLLOUT_ANNOTATION, RolloutCommand, RolloutPace, RolloutPhase, RolloutStatus, RolloutTrigger, RolloutVerb,
+    },
 };
 
 use super::{
@@ -66,6 +68,8 @@ pub enum Obstacle {
     RolledBack,
     /// All agents are offered the update already.
     AtOnce,
+    /// Secrets have changed since the abort. The update has old values, and no agent has tried the new ones.
+    NewValues,
     /// The rollout is not in the step that the command names.
     OtherStep,
     /// Agents have the update, and a rotation would replace it.
@@ -85,6 +89,7 @@ pub fn check_command(
 ) -> Result<(), Obstacle> {
     let has_failed_revision_aside = rollout.internal.set_aside.is_some() && fleet.spec.revision.is_none();
     let is_rolled_back = rollout.phase == RolloutPhase::RolledBack;
+    let has_new_values = rollout.internal.set_aside.is_some() && rollout.internal.trigger != RolloutTrigger::Rotate;
     match (verb, rollout.phase) {
         (RolloutVerb::Rotate, RolloutPhase::Progressing) if rollout.step > 0 => return Err(Obstacle::Progressing),
         (RolloutVerb::Rotate, _) => {}
@@ -93,6 +98,7 @@ pub fn check_command(
         (RolloutVerb::Abort | RolloutVerb::Continue(_), RolloutPhase::RolledBack) => return Err(Obstacle::RolledBack),
         (RolloutVerb::Abort, _) => return Ok(()),
         (RolloutVerb::Continue(step), _) if step != rollout.step => return Err(Obstacle::OtherStep),
+        (RolloutVerb::Promote, _) if has_new_values => return Err(Obstacle::NewValues),
         (RolloutVerb::Promote, _) if rollout.pace == RolloutPace::AtOnce && !is_rolled_back => {
             return Err(Obstacle::AtOnce);
         }

@@ -18,12 +18,12 @@ use crate::{
 };
 
 #[test]
-fn promotion_of_an_aborted_edit_has_the_present_values_of_its_secrets() {
+fn promotion_of_an_aborted_edit_sends_neither_old_nor_untried_values() {
     let mut fleet = ScriptedFleet::twenty();
     fleet.edit("second").run(10);
     fleet.command(Abort).run(10);
     fleet.edit("second+1").run(10);
-    assert_eq!((fleet.command(Promote).run(600), fleet.having("second+1").len()), (Completed, 20));
+    assert_eq!((fleet.command(Promote).run(600), fleet.having("first").len()), (RolloutAborted, 20));
 }
 
 #[test]
