@@ -1562,8 +1562,9 @@ spec:
                         type: object
                       setAside:
                         description: |-
-                          The pinned or failed revision that the spec asked for when this rotation
-                          began. No attempt for it starts by itself.
+                          A revision that the spec asks for, but for which no attempt starts by
+                          itself: it was pinned or had failed when a rotation began, or it is an
+                          aborted edit with new values of its Secrets.
                         maxLength: 10
                         type: string
                       substitutes:

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use opamp::{
     InstanceUid,
     memory::{MemoryBudget, Reservation},
@@ -36,6 +36,9 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 /// After a silence of this length, the agents of a replica get time to catch up. Shorter ones may be frequent under
 /// load, and must not keep a rollout from failing.
 const LONG_SILENCE: Duration = Duration::from_secs(15);
+
+/// Agents get that time at most once in this period. Otherwise a replica that comes and goes would prevent each rollback.
+const RESUMPTION_PERIOD: SignedDuration = SignedDuration::from_mins(3);
 
 /// How long the agents of a replica that is gone stay in the table. A replica keeps a disconnected agent as long.
 const RETENTION: Duration = Duration::from_secs(600);
@@ -132,9 +135,7 @@ impl ReplicaParts {
         part.sequence = sequence;
         part.heard_at = now.instant;
         if state == PartState::Reporting {
-            if now.instant.saturating_duration_since(part.reported_at) >= LONG_SILENCE {
-                self.resumed_at = Some(now.wall);
-            }
+            self.note_silence(now.instant.saturating_duration_since(part.reported_at), now.wall);
             part.reported_at = now.instant;
         }
         part.news_until = created_at.checked_sub(backlog).unwrap_or(Timestamp::MIN);
@@ -165,6 +166,14 @@ impl ReplicaParts {
         self.parts.insert(replica, part);
         self.generation += u64::from(has_changed);
         Ok(receipt)
+    }
+
+    /// Records that a replica reports again after this long.
+    fn note_silence(&mut self, silence: Duration, now: Timestamp) {
+        let is_repetition = self.resumed_at.is_some_and(|last| now.duration_since(last) < RESUMPTION_PERIOD);
+        if silence >= LONG_SILENCE && !is_repetition {
+            self.resumed_at = Some(now);
+        }
     }
 
     /// Adds facts to a part. Returns what another replica knew, if the agent has just moved during a rollout.

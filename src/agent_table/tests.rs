@@ -483,6 +483,8 @@ fn news_says_when_a_long_silence_has_ended() {
     assert_eq!(leader.review().resumed_at, None);
     leader.wait(1).report("b", []);
     assert_eq!(leader.review().resumed_at, Some(START + Duration::from_secs(15)));
+    leader.wait(60).report("b", []);
+    assert_eq!(leader.review().resumed_at, Some(START + Duration::from_secs(15)), "a replica that comes and goes");
 }
 
 #[test]

@@ -307,8 +307,9 @@ pub struct RolloutProtocol {
     ///   values of its Secrets, and so does not come from the spec.
     #[serde(skip_serializing_if = "is_default")]
     pub trigger: RolloutTrigger,
-    /// The pinned or failed revision that the spec asked for when this rotation
-    /// began. No attempt for it starts by itself.
+    /// A revision that the spec asks for, but for which no attempt starts by
+    /// itself: it was pinned or had failed when a rotation began, or it is an
+    /// aborted edit with new values of its Secrets.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 10))]
     pub set_aside: Option<String>,

@@ -57,6 +57,13 @@ pub(super) fn current_hash(status: &AgentFleetStatus) -> Option<String> {
     Some(status.revisions.iter().find(|record| is_current(status, record))?.hash.clone())
 }
 
+/// Completes the record of an update that was created while the fleet was pinned.
+pub(super) fn set_content_if_unknown(status: &mut AgentFleetStatus, content_hash: &str) {
+    if let Some(record) = status.revisions.first_mut() {
+        record.content_hash.get_or_insert_with(|| content_hash.into());
+    }
+}
+
 pub(super) fn current_content(status: &AgentFleetStatus) -> Option<&str> {
     status.revisions.iter().find(|record| is_current(status, record))?.content_hash.as_deref()
 }

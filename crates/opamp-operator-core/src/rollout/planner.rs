@@ -159,6 +159,9 @@ impl Planner<'_> {
     fn follow_abort(&mut self) {
         let Some((wanted, content)) = self.inputs.wanted.map(history::short).zip(self.inputs.content) else { return };
         let is_update = wanted == self.rollout.update();
+        if is_update {
+            history::set_content_if_unknown(&mut self.rollout.status, content);
+        }
         let protocol = &mut self.rollout.state.internal;
         let is_aborted_edit = protocol.aborted_content.as_deref() == Some(content);
         if is_aborted_edit && !is_update {

@@ -89,6 +89,7 @@ pub fn check_command(
 ) -> Result<(), Obstacle> {
     let has_failed_revision_aside = rollout.internal.set_aside.is_some() && fleet.spec.revision.is_none();
     let is_rolled_back = rollout.phase == RolloutPhase::RolledBack;
+    // Without a rotation, only an aborted edit with other values of its Secrets is set aside.
     let has_new_values = rollout.internal.set_aside.is_some() && rollout.internal.trigger != RolloutTrigger::Rotate;
     match (verb, rollout.phase) {
         (RolloutVerb::Rotate, RolloutPhase::Progressing) if rollout.step > 0 => return Err(Obstacle::Progressing),

@@ -205,9 +205,12 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Rolls back, and remembers the edit. An aborted change of a password must not hold back its correction.
+    /// Rolls back, and remembers the edit. If only values of Secrets have changed, there is no edit to remember: a wrong
+    /// password must not hold back its correction.
     pub fn abort(&mut self) {
-        if let Some(content) = history::edited_content(&self.status) {
+        if !self.is_rotation()
+            && let Some(content) = history::edited_content(&self.status)
+        {
             self.state.internal.aborted_content = Some(content.into());
         }
         self.roll_back(RevisionOutcome::Aborted);

@@ -15,9 +15,9 @@ use crate::{
 /// How long to wait before an offer without a response is repeated. The delay doubles each time (AMB-24 requires at
 /// least 30 s).
 const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// How long to wait before the first repetition of an offer that another server has replaced. By then, a server with an
-/// old view has caught up, or has noticed that it is cut off.
-const REPLACED_RETRY_DELAY: Duration = Duration::from_secs(15);
+/// How much sooner the first repetition comes if the agent has polled at another server, and reports another hash. After
+/// 15 s, a server with an old view has caught up, or has noticed that it is cut off. This is an exception to AMB-24.
+const REPLACED_RETRY_LEAD: Duration = Duration::from_secs(15);
 /// The maximum delay between two offers of the same hash to an agent that reports a status but does not apply the
 /// offer.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(900);
@@ -164,10 +164,9 @@ impl OfferHistory {
         }
         let Some(sent) = self.sent else { return Ok(true) };
         // Two servers that disagree would undo each other's offers as fast as the agent can poll.
-        let is_replaced = sent.may_be_replaced && known.is_some_and(|known| !known.is_empty());
-        if is_replaced && now.instant < sent.retry_at {
-            let sent_at = sent.retry_at.checked_sub(INITIAL_RETRY_DELAY);
-            return Ok(sent.times == 1 && sent_at.is_some_and(|sent_at| sent_at + REPLACED_RETRY_DELAY <= now.instant));
+        let may_be_replaced = sent.may_be_replaced && known.is_some_and(|known| !known.is_empty());
+        if may_be_replaced && now.instant < sent.retry_at {
+            return Ok(sent.times == 1 && sent.retry_at <= now.instant + REPLACED_RETRY_LEAD);
         }
         sent.check_refusal(if is_requested { OfferTrigger::Reply } else { trigger }, known.unwrap_or_default(), now)?;
         // Other kinds get no report if the agent already has the content, so silence is a failure only here.
