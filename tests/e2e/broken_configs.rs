@@ -73,6 +73,8 @@ async fn reports_invalid_configuration_and_keeps_the_last_valid_revision() {
     scenario.apply(&working("good"));
     let swarm = agents(5, "edge").start(&operator.websocket());
     swarm.all(Reached::running("good"), SOON).await;
+    // Invalid inputs would keep the revision of an unfinished rollout from new agents.
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), 2 * SOON).await;
 
     for (round, Breakage { case, objects, shows, names }) in breakages().into_iter().enumerate() {
         println!("broken: {case}");

@@ -21,6 +21,12 @@ async fn documented_command_restarts_each_agent_of_a_fleet_once() {
     };
     let (sockets, polling) = (start(3, "ws"), start(1, "http"));
     scenario.fleet_counts("edge", &[("connected", 4)], SOON).await;
+    wait_for("four Agents have the label of the fleet", SOON, async || {
+        let objects = scenario.list(Kind::Agent).await;
+        let count = objects.iter().filter(|agent| agent["metadata"]["labels"]["opamp.dev/fleet"] == "edge").count();
+        if count == 4 { Ok(()) } else { Err(count.to_string()) }
+    })
+    .await;
     sockets.leave(&[0]).await;
     scenario.fleet_counts("edge", &[("connected", 3)], SOON).await;
 

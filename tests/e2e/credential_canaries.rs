@@ -7,7 +7,7 @@ use kube::api::{Api, ListParams};
 use serde_json::json;
 
 use super::{enrollment::apply_fleet, secrets::visible_texts};
-use crate::harness::{Operator, Reached, Scenario, swarm::agents};
+use crate::harness::{Operator, Reached, Scenario, swarm::agents, wait_for};
 
 const SOON: Duration = Duration::from_secs(30);
 /// How long the operator waits for a request before it generates a key itself.
@@ -149,7 +149,13 @@ async fn credentials_appear_in_no_log_event_status_or_metric_and_in_no_other_sec
     }
 
     // A rotation goes through other code.
-    scenario.apply_secret("backend", "value", &format!("{HEADER}-rotated"));
+    let rotated = format!("{HEADER}-rotated");
+    scenario.apply_secret("backend", "value", &rotated);
+    wait_for("the agent has the rotated value", SOON, async || {
+        let headers = own.identity(0).await.headers;
+        if headers.get("X-Backend") == Some(&rotated) { Ok(()) } else { Err(format!("{headers:?}")) }
+    })
+    .await;
     own.all(Reached::switched(2), SOON).await;
     assert_canaries_are_hidden(&scenario, &operator, &canaries).await;
 }

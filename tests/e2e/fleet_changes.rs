@@ -20,6 +20,7 @@ async fn settled(scenario: &Scenario, operator: &Operator) -> Swarm {
     let swarm = agents(COUNT, "edge").start(&operator.websocket());
     swarm.all(Reached::running("v1"), TIMEOUT).await;
     scenario.fleet_counts("edge", &[("matched", COUNT), ("upToDate", COUNT)], TIMEOUT).await;
+    scenario.agents_applied(COUNT, &[&swarm.applied_hashes().await[0]], TIMEOUT).await;
     operator.settles(TIMEOUT).await;
     swarm
 }

@@ -10,8 +10,8 @@ use super::hostile_websockets::bystanders;
 use crate::harness::{
     Load, Scenario, fleet,
     http::{self, PROTOBUF},
-    scripted::{BAD_REQUEST, error_kind, full_report, new_uid},
-    system,
+    scripted::{BAD_REQUEST, Socket, error_kind, full_report, new_uid},
+    system, wait_for,
 };
 
 const SOON: Duration = Duration::from_secs(10);
@@ -67,6 +67,10 @@ async fn invalid_http_message_gets_a_bad_request_error_response() {
     let operator = scenario.operator().await;
     scenario.apply(&[fleet("edge").build()]);
     scenario.fleet_is_ready("edge", SOON).await;
+    wait_for("the replica accepts anonymous agents", SOON, async || {
+        Socket::connect(operator.listen).await.map(drop).map_err(|refused| format!("{refused:?}"))
+    })
+    .await;
     let report = full_report(&new_uid(), "edge").encode_to_vec();
     let short_uid = AgentToServer { instance_uid: Bytes::from_static(&[7; 15]), ..AgentToServer::default() };
     for (case, body) in [

@@ -201,7 +201,10 @@ async fn rejects_csrs_with_foreign_names_before_asking_cert_manager() {
     scenario.fleet_is_ready("edge", SOON).await;
 
     let uid = new_uid();
-    let mut socket = Socket::connect(operator.listen).await.expect("it connects");
+    let mut socket = wait_for("the replica accepts anonymous agents", SOON, async || {
+        Socket::connect(operator.listen).await.map_err(|refused| format!("{refused:?}"))
+    })
+    .await;
     let _ = socket.exchange(&full_report(&uid, "edge")).await;
     scenario.fleet_counts("edge", &[("matched", 1)], SOON).await;
     let mut number = 1;

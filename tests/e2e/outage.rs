@@ -8,6 +8,7 @@ use crate::harness::{
     fleet, remote_config,
     resources::{collector_config, name},
     swarm::agents,
+    wait_for,
 };
 
 const SOON: Duration = Duration::from_secs(10);
@@ -44,9 +45,16 @@ async fn agents_stay_connected_during_an_api_server_outage_and_status_catches_up
     let counts = [("matched", 55), ("connected", 55), ("healthy", 40), ("upToDate", 55)];
     scenario.fleet_counts("edge", &counts, AFTERWARDS).await;
     let uids = swarm.uids().await;
-    for agent in scenario.list(Kind::Agent).await {
-        let expected = if uids[5..20].contains(&name(&agent)) { "False" } else { "True" };
-        assert_eq!(Condition::of(&agent, "Healthy").status, expected, "{}", agent["status"]);
-    }
+    wait_for("each Agent shows its health", AFTERWARDS, async || {
+        let objects = scenario.list(Kind::Agent).await;
+        for agent in &objects {
+            let expected = if uids[5..20].contains(&name(agent)) { "False" } else { "True" };
+            if Condition::of(agent, "Healthy").status != expected {
+                return Err(agent["status"].to_string());
+            }
+        }
+        if objects.len() == 55 { Ok(()) } else { Err(format!("{} Agents", objects.len())) }
+    })
+    .await;
     assert_eq!(swarm.summary().await.connections, 50, "no agent has to reconnect afterwards");
 }

@@ -81,7 +81,10 @@ async fn supervisor_follows_settings_and_restarts_beside_a_read_only_collector()
     let capabilities = ["accepts_opamp_connection_settings", "accepts_restart_command", "reports_own_logs"];
     let _supervisor = Supervisor::start_with(&scenario.folder, first.listen, &capabilities).await;
     scenario.fleet_counts("edge", &[("upToDate", 1)], LIMIT).await;
-    let uid = name(&scenario.list(Kind::Agent).await[0]);
+    let uid = wait_for("the supervisor has an Agent", LIMIT, async || {
+        scenario.list(Kind::Agent).await.first().map(name).ok_or_else(|| "no Agent".to_owned())
+    })
+    .await;
     let _read_only = read_only_collector(first.listen);
     status_shows(&scenario, &uid, "the offered endpoint", |it| it["connection"]["replica"] == "replica-1").await;
     receiver.wait_for(&["/v1/logs", TOKEN, &uid, "Everything is ready"]).await;

@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::harness::{Kind, Reached, Scenario, fleet, remote_config, swarm::agents};
+use crate::harness::{Kind, Reached, Scenario, fleet, remote_config, swarm::agents, wait_for};
 
 const SOON: Duration = Duration::from_secs(40);
 const KEY: &str = "canary-71b0c9d2e4";
@@ -65,11 +65,18 @@ async fn package_that_fails_on_60_of_200_agents_is_counted_explained_and_not_ret
 
     let upgrade = json!({"spec": {"packages": [{"name": "otelcol"}], "remoteConfigs": [{"name": "base"}]}});
     scenario.patch(Kind::Fleet, "edge", upgrade).await;
+    // Failures overtake other reports, so the 140 may still be up to date with the previous revision.
+    wait_for("the fleet counts the result of each installation", SOON, async || {
+        let edge = scenario.get(Kind::Fleet, "edge").await.ok_or("no such fleet")?;
+        let counts = &edge["status"]["agents"]["packages"];
+        let is_reached = [&counts["installed"], &counts["installFailed"], &counts["installPending"]] == [140, 60, 0];
+        if is_reached { Ok(()) } else { Err(edge["status"].to_string()) }
+    })
+    .await;
+    swarm.at_least(140, Reached::running("for: 0.150.0"), SOON).await;
     scenario.fleet_counts("edge", &[("upToDate", 140), ("failed", 60)], SOON).await;
     let stalled = scenario.condition((Kind::Fleet, "edge"), ("Stalled", "True", "RolloutHalted"), SOON).await;
     assert!(stalled.message.contains("misspelt.tar.gz, HTTP response=404"), "{stalled:?}");
-    let counts = &scenario.get(Kind::Fleet, "edge").await.unwrap()["status"]["agents"]["packages"];
-    assert_eq!([&counts["installed"], &counts["installFailed"], &counts["installPending"]], [140, 60, 0]);
     assert_eq!(swarm.summary().await.offers, 140, "only agents with the package get the files");
     assert_eq!(requests.try_iter().count(), 200, "one download for each agent");
 
@@ -77,6 +84,10 @@ async fn package_that_fails_on_60_of_200_agents_is_counted_explained_and_not_ret
     swarm.all(Reached::running("for: 0.150.0"), SOON).await;
     scenario.fleet_counts("edge", &[("upToDate", 200), ("failed", 0)], SOON).await;
     assert_eq!(requests.try_iter().count(), 60, "only the failed agents download again");
-    let agent = scenario.get(Kind::Agent, &swarm.uids().await[0]).await.unwrap();
-    assert_eq!(agent["status"]["packages"][0]["installedVersion"], "0.150.0");
+    let uid = &swarm.uids().await[0];
+    wait_for("the Agent shows the installed version", SOON, async || {
+        let status = scenario.get(Kind::Agent, uid).await.ok_or("no Agent")?["status"].take();
+        if status["packages"][0]["installedVersion"] == "0.150.0" { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
 }

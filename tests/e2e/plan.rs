@@ -97,6 +97,14 @@ async fn predict(scenario: &Scenario) -> String {
         if code == Some(1) && !text.contains("unknown") { Ok(text) } else { Err(text) }
     })
     .await;
+    // The history is written after the status, and must not count as a write of the plan.
+    wait_for("the history says that agents have run the revision", SOON, async || {
+        let template = r#"go-template={{index .data "history.json" | base64decode}}"#;
+        let arguments = ["-n", namespace, "get", "secret", "opamp-history-edge", "-o", template];
+        let history = scenario.cluster.try_kubectl(&arguments, "")?;
+        if history.contains(r#""outcome":"Completed""#) { Ok(()) } else { Err(history) }
+    })
+    .await;
     let columns = "-o=custom-columns=:.metadata.uid,:.metadata.generation,:.metadata.annotations,:.data";
     let objects =
         || scenario.cluster.kubectl(&["-n", namespace, "get", "agentfleets,remoteconfigs,agents,secrets", columns], "");
@@ -121,6 +129,8 @@ async fn predicts_the_revision_its_receivers_and_its_first_step() {
         agents.with("-exporters", exporters).start(&operator.websocket())
     });
     scenario.fleet_counts("edge", &[("upToDate", 13)], SOON).await;
+    // A plan reads the Agents, which are written independently of the counters.
+    scenario.agents_applied(13, &[&swarms[0].applied_hashes().await[0]], SOON).await;
     let (before, prediction) = (running(&swarms).await, predict(&scenario).await);
 
     plugin.prints("freeze --until 2999-01-01", 0, "edge frozen").await;

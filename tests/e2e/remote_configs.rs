@@ -22,7 +22,15 @@ async fn agent_object_shows_reported_attributes_and_connection() {
 
     let mut uids = swarm.uids().await;
     uids.sort();
-    let objects = scenario.list(Kind::Agent).await;
+    let objects = wait_for("five Agents have a status and labels", SOON, async || {
+        let objects = scenario.list(Kind::Agent).await;
+        let written = objects.iter().filter(|agent| {
+            agent["status"]["fleet"].is_string() && agent["metadata"]["labels"]["opamp.dev/fleet"].is_string()
+        });
+        let count = written.count();
+        if count == 5 { Ok(objects) } else { Err(format!("{count} of {}", objects.len())) }
+    })
+    .await;
     assert_eq!(objects.iter().map(name).collect::<Vec<_>>(), uids, "an Agent is named for its uid");
     for object in objects {
         let status = &object["status"];
@@ -73,8 +81,8 @@ async fn applying_identical_yaml_again_causes_no_writes() {
     scenario.apply(&objects);
     let swarm = agents(3, "edge").start(&operator.websocket());
     swarm.all(Reached::running("v1"), SOON).await;
-    scenario.fleet_counts("edge", &[("upToDate", 3)], SOON).await;
-    scenario.fleet_is_ready("edge", SOON).await;
+    scenario.fleet_counts("edge", &[("upToDate", 3), ("healthy", 3)], SOON).await;
+    scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), 2 * SOON).await;
     operator.settles(Duration::from_secs(60)).await;
     let before = scenario.get(Kind::Fleet, "edge").await.expect("the fleet is there");
 

@@ -172,7 +172,12 @@ async fn renews_500_certificates_due_at_once_in_time_and_within_rate_limits() {
     let all: Vec<usize> = (0..HALF).collect();
     own.renew_certificates(&all).await;
     renewed([&own, &operators], &before).await;
-    let (took, Seen { writes, issues }) = (due.elapsed(), writes.so_far());
+    let took = due.elapsed();
+    let Seen { writes, issues } = wait_for("the watch has seen each renewal", LIMIT, async || {
+        let seen = writes.so_far();
+        if seen.issues.len() >= 2 * HALF { Ok(seen) } else { Err(seen.issues.len().to_string()) }
+    })
+    .await;
     let gaps = [own.summary().await.longest_gap, operators.summary().await.longest_gap];
     let [certificates, secrets] = [&issues, &writes].map(|times| most_in_a_window(times));
     println!(
@@ -181,7 +186,6 @@ async fn renews_500_certificates_due_at_once_in_time_and_within_rate_limits() {
     );
     assert!(took < LIMIT, "all are renewed in time");
     assert!(gaps.iter().all(|&gap| gap < LONGEST_GAP), "no agent is disconnected for long: {gaps:?}");
-    assert!(issues.len() >= 2 * HALF, "each renewal was seen: {}", issues.len());
     // A bucket of one second's worth may be full when a window begins; the watch may be late by half a second.
     assert!(certificates <= 20 * 11 + 10, "20 certificates a second");
     assert!(secrets <= 60 * 11 + 30, "60 writes a second");

@@ -35,6 +35,8 @@ async fn failed_replica_disconnects_only_its_own_agents() {
         swarm.all(Reached::running("v1"), SOON).await;
     }
     scenario.fleet_counts("edge", &[("connected", 20), ("upToDate", 20)], SOON).await;
+    // A replica writes the objects of its agents, and may do so after the fleet has counted them.
+    scenario.agents_applied(20, &[&here.applied_hashes().await[0]], SOON).await;
 
     first.kill().await;
     scenario.apply(&[remote_config("base").file("collector.yaml", &collector_config("v2")).build()]);

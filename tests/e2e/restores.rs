@@ -40,6 +40,8 @@ async fn rolled_back(scenario: &Scenario, operator: &Operator) -> Swarm {
     scenario.fleet_counts("old", &[("upToDate", 5)], LIMIT).await;
     offer(scenario, "version: bad");
     reason(scenario, "RolledBack").await;
+    // A replica that sees the rollback only together with the retry would not offer the return.
+    swarm.at_least(1, Reached { offers: 3, ..Reached::default() }, LIMIT).await;
     scenario.fleet_counts("old", &[("upToDate", 5)], LIMIT).await;
     let retry = format!("retry-{}", attempt(scenario).await);
     scenario.patch(Kind::Fleet, "old", json!({"metadata": {"annotations": {"opamp.dev/rollout": retry}}})).await;
@@ -56,7 +58,9 @@ async fn history_is_written(scenario: &Scenario) {
     wait_for("the history has the rollback", LIMIT, async || {
         let template = r#"go-template={{index .data "history.json" | base64decode}}"#;
         let history = kubectl(scenario, &["get", "secret", "opamp-history-old", "-o", template]);
-        if history.contains(&attempt(scenario).await) && history.contains("RolledBack") { Ok(()) } else { Err(history) }
+        let status: Value = serde_json::from_str(&history).expect("the history is JSON");
+        let is_latest = history.contains(&attempt(scenario).await);
+        if is_latest && status["rollout"]["phase"] == "RolledBack" { Ok(()) } else { Err(history) }
     })
     .await;
 }

@@ -68,8 +68,12 @@ async fn bad_change_reaches_one_of_five_collectors_and_is_rolled_back() {
     scenario.fleet_counts("edge", &[("upToDate", 5), ("healthy", 5), ("failed", 1)], MINUTE).await;
     println!("five collectors: rolled back after {:.1?}: {message}", began.elapsed());
     assert!(began.elapsed() < MINUTE);
-    let objects = scenario.list(Kind::Agent).await;
-    assert_eq!(objects.iter().filter(|agent| agent["status"]["remoteConfig"]["failed"].is_object()).count(), 1);
+    wait_for("exactly one Agent shows the failure", MINUTE, async || {
+        let objects = scenario.list(Kind::Agent).await;
+        let count = objects.iter().filter(|agent| agent["status"]["remoteConfig"]["failed"].is_object()).count();
+        if count == 1 { Ok(()) } else { Err(count.to_string()) }
+    })
+    .await;
 
     offer(&scenario, "exporters: {debug: {verbosity: normal}}");
     reason(&scenario, "Completed").await;
@@ -103,6 +107,12 @@ async fn change_that_fails_on_half_of_2000_agents_reaches_only_the_first_step() 
     join_all(swarms[..2].iter().map(|swarm| swarm.at_least(1, Reached { offers: 3, ..Reached::default() }, MINUTE)))
         .await;
     let stopped = reported.elapsed();
+    // An agent that has refused the change runs the previous revision even before it is offered again.
+    wait_for("all agents of the step are offered the previous revision", MINUTE, async || {
+        let count = offers(&swarms).await;
+        if count >= 2_000 + 2 * 80 { Ok(()) } else { Err(format!("{count} offers")) }
+    })
+    .await;
     join_all(swarms.iter().map(|swarm| swarm.all(Reached::running("good"), MINUTE))).await;
     scenario.fleet_counts("edge", &[("upToDate", 2_000)], MINUTE).await;
     let (restored, writes) = (reported.elapsed(), decisions_until_rollback(&scenario, &before).await);
@@ -156,6 +166,7 @@ async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_e
     offer(&scenario, "version: bad");
     kill_leader_at(1, &scenario, &mut replicas).await;
     reason(&scenario, "RolledBack").await;
+    join_all(swarms.iter().map(|swarm| swarm.all(Reached::running("first"), TIMEOUT))).await;
     join_all(names.iter().map(|name| scenario.fleet_counts(name, &[("upToDate", 100)], TIMEOUT))).await;
     // An agent of the step gets the update, and then the previous revision. A quick rollback spares some of them.
     let before_second = offers(&swarms).await;
@@ -216,6 +227,8 @@ async fn rollout_waits_if_all_agents_are_offline_and_completes_if_30_percent_are
 
     offer(&scenario, "version: bad");
     let message = reason(&scenario, "RolledBack").await;
+    // A replica that sees the rollback only together with the retry would not offer the return.
+    swarm.at_least(1, Reached { offers: 4, ..Reached::default() }, MINUTE).await;
     scenario.fleet_counts("edge", &[("upToDate", 10)], MINUTE).await;
     run_command(&scenario, &message);
     // Two good revisions, and then twice the bad one and the return.

@@ -176,6 +176,8 @@ async fn operator_restarted_after_a_crash_repeats_no_applied_offers() {
     apply(&scenario, &operator.websocket());
     let swarm = agents(AGENTS, "edge").taking_settings().start(&operator.websocket());
     swarm.all(Reached::switched(1), SOON).await;
+    swarm.all(Reached::running("v1"), SOON).await;
+    scenario.agents_applied(AGENTS, &[&swarm.applied_hashes().await[0]], SOON).await;
     all_have_applied(&scenario).await;
     let before = swarm.summary().await;
     let operator = operator.kill_and_restart().await;

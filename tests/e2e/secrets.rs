@@ -5,7 +5,9 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::enrollment::{TOKEN, apply_fleet, renewed};
-use crate::harness::{Kind, Operator, Reached, Scenario, changes::events, fleet, forge, remote_config, swarm::agents};
+use crate::harness::{
+    Condition, Kind, Operator, Reached, Scenario, changes::events, fleet, forge, remote_config, swarm::agents, wait_for,
+};
 
 const SOON: Duration = Duration::from_secs(10);
 /// A unique text.
@@ -54,9 +56,10 @@ async fn secret_content_appears_in_no_log_event_status_or_metric() {
         fleet("edge").offering(&["base"]).build(),
     ]);
     let honest = agents(2, "edge").seed("honest").start(&operator.websocket());
+    // First, because a failure halts the rollout.
+    honest.all(Reached::running(CANARY), SOON).await;
     // It quotes what it does not like, as careless agents do.
     let careless = agents(2, "edge").seed("careless").with("-refuse", CANARY).start(&operator.websocket());
-    honest.all(Reached::running(CANARY), SOON).await;
     careless.all(Reached::failed(), SOON).await;
     scenario.fleet_counts("edge", &[("upToDate", 2), ("failed", 2)], SOON).await;
     assert_canary_is_hidden(&scenario, &operator, "applied and refused").await;
@@ -65,6 +68,13 @@ async fn secret_content_appears_in_no_log_event_status_or_metric() {
         ("YAML that does not parse", format!("exporters:\n  otlp: {{ {CANARY}\n - ]{CANARY}"), "InvalidYaml"),
         ("a duplicate key", format!("{CANARY}: 1\n{CANARY}: 2\n"), "InvalidYaml"),
     ] {
+        // Otherwise the condition of the previous case would end the wait.
+        scenario.apply_secret("backend", "backend.yaml", &good);
+        wait_for("the YAML is valid", SOON, async || {
+            let base = scenario.get(Kind::RemoteConfig, "base").await.ok_or("no such RemoteConfig")?;
+            if Condition::of(&base, "Stalled").reason == reason { Err(base["status"].to_string()) } else { Ok(()) }
+        })
+        .await;
         scenario.apply_secret("backend", "backend.yaml", &body);
         scenario.condition((Kind::RemoteConfig, "base"), ("Stalled", "True", reason), SOON).await;
         assert_canary_is_hidden(&scenario, &operator, case).await;
@@ -91,8 +101,9 @@ async fn template_value_reaches_agents_but_is_redacted_in_errors() {
     ]);
     let honest = agents(1, "edge").seed("honest").start(&operator.websocket());
     let quoted = format!("otlphttp: {{headers: {{Authorization: \"Bearer {CANARY}\"}}}}");
-    let careless = agents(1, "edge").seed("careless").with("-refuse", &quoted).start(&operator.websocket());
+    // First, because a failure halts the rollout.
     honest.all(Reached::running(&quoted), SOON).await;
+    let careless = agents(1, "edge").seed("careless").with("-refuse", &quoted).start(&operator.websocket());
     let uid = &careless.uids().await[0];
     let failed = scenario.condition((Kind::Agent, uid), ("ConfigApplied", "False", "ConfigFailed"), SOON).await;
     let expected = r#""otlphttp: {headers: {Authorization: \"Bearer [redacted]\"}}""#;

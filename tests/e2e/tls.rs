@@ -90,9 +90,13 @@ async fn listener_reloads_its_certificate_from_the_secret() {
     })
     .await;
     is_answered(&mut connect(&operator, &second).await.unwrap()).await;
+    let line = wait_for("it says what is wrong", SOON, async || {
+        let told = operator.log();
+        let found = told.lines().find(|line| line.contains("the private key does not belong")).map(str::to_owned);
+        found.ok_or(told)
+    })
+    .await;
     let told = operator.log();
-    let line =
-        told.lines().find(|line| line.contains("the private key does not belong")).expect("it says what is wrong");
     assert!(line.contains(&secret), "and where: {line}");
     for key in [&first.key, &second.key] {
         assert!(!told.contains(key.lines().nth(1).unwrap()), "no key is in the log");

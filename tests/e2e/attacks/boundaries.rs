@@ -53,6 +53,7 @@ async fn service_account_cannot_claim_a_fleet_that_lists_another() {
     for name in ["pods", "gateways"] {
         world.apply_account_fleet(name);
         world.scenario.fleet_is_ready(name, SOON).await;
+        world.offers_configuration(&world.account_token(name), name).await;
     }
     let pod = world.caller().bearer(&world.account_token("pods"));
     for (claimed, expected) in [("pods", true), ("gateways", false)] {

@@ -73,6 +73,12 @@ impl World {
         ]);
         scenario.fleet_is_ready("edge", SOON).await;
         let world = Self { scenario, operator, ca };
+        // The replica learns of each token, fleet and revision through its own watches.
+        world.offers_configuration(TOKEN, "edge").await;
+        wait_for("the replica knows the token of the other fleet", SOON, async || {
+            world.caller().bearer(OTHER_TOKEN).websocket().await.map(drop).map_err(|refused| format!("{refused:?}"))
+        })
+        .await;
         world.served("the world has begun").await;
         world
     }
@@ -94,6 +100,17 @@ impl World {
     fn account_token(&self, name: &str) -> String {
         let arguments = ["-n", &self.scenario.namespace, "create", "token", name, "--audience=opamp.dev"];
         self.scenario.cluster.kubectl(&arguments, "").trim().to_owned()
+    }
+
+    /// Waits until a new agent with this token gets the configuration of its fleet in the first answer.
+    async fn offers_configuration(&self, token: &str, service: &str) {
+        wait_for(&format!("a new agent of {service} is offered its configuration"), SOON, async || {
+            match self.caller().bearer(token).says(&full_report(&new_uid(), service), BOTH[0]).await {
+                Outcome::Answered(answer) if answer.remote_config.is_some() => Ok(()),
+                other => Err(describe(&other)),
+            }
+        })
+        .await;
     }
 
     /// An honest agent is served.

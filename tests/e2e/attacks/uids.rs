@@ -13,7 +13,7 @@ use super::{
     OTHER_TOKEN, SOON, TOKEN, World, keep_alive, report, try_both,
 };
 use crate::harness::{
-    Kind,
+    Condition, Kind,
     caller::{BOTH, Outcome, Transport},
     scripted::{attribute, full_report, heartbeat, new_uid, uid_text},
     wait_for,
@@ -26,6 +26,11 @@ async fn client_with_another_agents_uid_gets_no_offers_and_changes_nothing() {
     let (own, stolen) = world.enrolled().await;
     let mut socket = world.caller().bearer(TOKEN).websocket().await.expect("a member of the fleet");
     socket.exchange(&full_report(&by_token, "edge")).await;
+    wait_for("the end of the enrollment's connection is written", SOON, async || {
+        let shown = Condition::of(&world.agent(&by_certificate).await, "Connected");
+        if shown.status == "False" { Ok(()) } else { Err(format!("{shown:?}")) }
+    })
+    .await;
     let versions = [world.settled(&by_certificate).await, world.settled(&by_token).await];
     let victim = keep_alive(socket, by_token.clone());
 
@@ -69,6 +74,13 @@ async fn client_with_the_uid_of_a_polling_agent_needs_its_own_approval() {
     let certificates = json!({"duration": "1h", "renewBefore": "20m"});
     apply_fleet(&world.scenario, &world.operator.websocket(), "Manual", &certificates);
     world.scenario.fleet_is_ready("edge", SOON).await;
+    wait_for("the replica asks for approval", SOON, async || {
+        match world.caller().bearer(TOKEN).says(&full_report(&new_uid(), "edge"), Transport::Http).await {
+            Outcome::Answered(answer) if answer.remote_config.is_none() => Ok(()),
+            other => Err(other.word()),
+        }
+    })
+    .await;
     let (uid, agent, numbers) = (new_uid(), world.caller().bearer(TOKEN), AtomicU64::new(2));
     let poll = async |message: &AgentToServer| match agent.says(message, Transport::Http).await {
         Outcome::Answered(answer) => answer,
