@@ -16,6 +16,7 @@ use super::{
     history,
     order::Threshold,
     planner::RolloutInputs,
+    requests::has_new_content,
     results::StepResults,
     shared_edit::{Hold, may_be_held},
     steps::{NextStep, are_most_reconnecting, next_step, substitute},
@@ -101,10 +102,20 @@ impl Step<'_> {
             return Gate::Pass(NextStep::Begin { number: 1, threshold: Threshold::All, canaries: Vec::new() });
         }
         let Some(next) = self.next_step() else { return Gate::Wait(FleetReason::WaitingForAgents) };
+        // The other fleets have left this edit for the next one. That frees their places, but proves nothing.
+        if may_be_held(self.inputs.other_fleets) && self.is_superseded() {
+            return Gate::Wait(FleetReason::Frozen);
+        }
         if let Some(hold) = self.inputs.hold {
             return Gate::Hold(hold.clone());
         }
         Gate::Pass(next)
+    }
+
+    /// Returns whether a freeze holds back an edit that replaces the update, while new members have a good revision.
+    fn is_superseded(&self) -> bool {
+        let is_edit_waiting = self.inputs.wanted.is_some_and(|wanted| has_new_content(wanted, self.rollout));
+        is_edit_waiting && !self.rollout.is_rotation() && history::good_revision(&self.rollout.status).is_some()
     }
 
     /// Returns whether the first step is for all agents, and can begin whether or not one of them is connected. Where

@@ -106,6 +106,18 @@ fn continue_starts_a_fleet_that_others_hold() {
 }
 
 #[test]
+fn frozen_fleet_does_not_try_a_shared_edit_that_the_others_have_left() {
+    let mut fleet = ScriptedFleet::twenty();
+    fleet.other_fleets = 5;
+    fleet.hold =
+        Some(Hold { object: "RemoteConfig base".into(), failed_in: Vec::new(), tried_in: vec!["core".into()] });
+    fleet.edit("bad").run(10);
+    fleet.fleet.annotations_mut().insert(FREEZE_ANNOTATION.into(), "2999-01-01".into());
+    fleet.edit("second").hold = None;
+    assert_eq!((fleet.run(600), fleet.received.get("bad")), (Frozen, None));
+}
+
+#[test]
 fn paused_fleet_says_how_many_agents_have_the_update() {
     let mut fleet = ScriptedFleet::with(20, &json!({"steps": [{"agents": "100%", "soak": "1h"}]}));
     fleet.edit("second").run(15);
