@@ -170,6 +170,11 @@ impl Agent {
         self.vanished_at.max(unanswered_since).is_some_and(|silent_since| time < silent_since + MISSED_POLLS)
     }
 
+    /// Returns whether it polls, and has restarted since this time. A server takes it for a duplicate at first.
+    pub fn may_seem_duplicate_since(&self, time: Moment) -> bool {
+        self.habit == Habit::Polls && self.starts_at > time
+    }
+
     pub fn is_connected(&self, now: Moment) -> bool {
         let Some(process) = &self.process else { return false };
         let Some(answered_at) = self.answered_at else { return false };

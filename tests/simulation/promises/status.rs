@@ -72,6 +72,12 @@ impl Promises {
         if has_older_etcd && truth.members(fleet.number).any(|(_, agent)| agent.habit == Habit::Polls) {
             return Ok(());
         }
+        // Its reports are ignored for 33 s, which is longer than the deadline here.
+        let mut failures = fleet.status().into_iter().flat_map(|status| &status.failures);
+        let is_unheard = truth.members(fleet.number).any(|(_, agent)| agent.may_seem_duplicate_since(*started_at));
+        if is_unheard && failures.any(|failure| failure.message == "the agent has not applied the update") {
+            return Ok(());
+        }
         bail!("{update} is good, but has failed in {}", fleet.name())
     }
 
