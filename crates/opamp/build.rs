@@ -22,8 +22,12 @@ fn shapes(descriptors: &FileDescriptorSet) -> Result<String, Box<dyn Error>> {
         collect_messages(&format!(".{}", file.package()), &file.message_type, &mut messages);
     }
     let index_of = |name: &str| messages.iter().position(|(known, _)| known == name);
-    let root = index_of(".opamp.proto.v1.AgentToServer").ok_or("proto/ has no AgentToServer")?;
-    let mut code = format!("const AGENT_TO_SERVER: usize = {root};\nconst SHAPES: &[&[Field]] = &[\n");
+    let mut code = String::new();
+    for (constant, message) in [("AGENT_TO_SERVER", "AgentToServer"), ("SERVER_TO_AGENT", "ServerToAgent")] {
+        let index = index_of(&format!(".opamp.proto.v1.{message}")).ok_or("proto/ lacks a message of OpAMP")?;
+        writeln!(code, "const {constant}: usize = {index};")?;
+    }
+    code.push_str("const SHAPES: &[&[Field]] = &[\n");
     for (name, message) in &messages {
         write!(code, "    // {name}\n    &[")?;
         for field in &message.field {

@@ -16,8 +16,7 @@ impl CapabilitySet {
     /// Reads the result of [`Self::names`]. Ignores unknown capabilities.
     #[must_use]
     pub fn from_names(names: &[String]) -> Self {
-        let known = names.iter().filter_map(|name| Capability::from_str_name(&format!("AgentCapabilities_{name}")));
-        Self(known.fold(0, |all, capability| all | capability as u64))
+        names.iter().filter_map(|name| Capability::from_str_name(&format!("AgentCapabilities_{name}"))).collect()
     }
 
     /// Returns the value of the field `capabilities`.
@@ -32,10 +31,28 @@ impl CapabilitySet {
         self.0 & (capability as u64) != 0
     }
 
+    /// Returns the set with one more capability.
+    #[must_use]
+    pub const fn with(self, capability: Capability) -> Self {
+        Self(self.0 | capability as u64)
+    }
+
+    /// Returns the set without a capability.
+    #[must_use]
+    pub const fn without(self, capability: Capability) -> Self {
+        Self(self.0 & !(capability as u64))
+    }
+
     /// Returns the names of the capabilities for display, lowest bit first. Unknown bits are named `Bit24` and so on.
     #[must_use]
     pub fn names(self) -> Vec<String> {
         (0..64).filter(|bit| self.0 & (1 << bit) != 0).map(name_of_bit).collect()
+    }
+}
+
+impl FromIterator<Capability> for CapabilitySet {
+    fn from_iter<I: IntoIterator<Item = Capability>>(capabilities: I) -> Self {
+        capabilities.into_iter().fold(Self::default(), Self::with)
     }
 }
 

@@ -35,6 +35,11 @@ pub(crate) fn check(payload: &[u8]) -> Result<(), Violation> {
     add_elements(payload, AGENT_TO_SERVER, 0, &mut 0)
 }
 
+/// The same for a `ServerToAgent`.
+pub(crate) fn check_server_message(payload: &[u8]) -> Result<(), Violation> {
+    add_elements(payload, SERVER_TO_AGENT, 0, &mut 0)
+}
+
 fn add_elements(mut message: &[u8], shape: usize, depth: usize, total: &mut usize) -> Result<(), Violation> {
     if depth > MAX_DEPTH {
         return Err(undecodable("recursion limit reached"));

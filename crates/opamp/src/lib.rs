@@ -2,6 +2,7 @@
 
 pub mod capabilities;
 mod channel;
+pub mod client;
 mod cost;
 pub mod frame;
 #[cfg(any(test, fuzzing))]
@@ -29,6 +30,15 @@ pub mod violation;
 )]
 pub mod messages {
     include!(concat!(env!("OUT_DIR"), "/opamp.proto.v1.rs"));
+
+    impl KeyValue {
+        /// Returns an attribute whose value is a text.
+        #[must_use]
+        pub fn text(key: impl Into<String>, value: impl Into<String>) -> Self {
+            let value = Some(any_value::Value::StringValue(value.into()));
+            Self { key: key.into(), value: Some(AnyValue { value }) }
+        }
+    }
 }
 
 pub use instance_uid::InstanceUid;

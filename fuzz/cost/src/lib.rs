@@ -68,7 +68,7 @@ pub fn kept_memory<T>(create: impl FnOnce() -> T) -> (T, usize) {
 /// Runs the fuzz target with this name within its bound.
 pub fn run(name: &str, target: fn(&[u8]), input: &[u8]) {
     let bound = match name {
-        "message" | "session" => MESSAGE,
+        "client" | "message" | "session" => MESSAGE,
         "template" => TEMPLATE,
         "effective_config" => YAML,
         "redaction" => REDACTION,

@@ -4,13 +4,22 @@
 
 mod session;
 
+use std::time::Instant;
+
 use bytes::Bytes;
-use prost::encoding::decode_varint;
+use prost::{Message as _, encoding::decode_varint};
 
 pub use self::session::session;
 use crate::{
-    capabilities::CapabilitySet, frame::strip_header, heartbeat::Heartbeat, inbound::decode, messages::AgentToServer,
-    reports, text::ERROR_LIMIT,
+    InstanceUid,
+    capabilities::CapabilitySet,
+    client::{Action, AgentStatus, ClientSession, Event, ServerSettings},
+    frame::strip_header,
+    heartbeat::Heartbeat,
+    inbound::decode,
+    messages::AgentToServer,
+    reports,
+    text::ERROR_LIMIT,
 };
 
 /// Decodes a WebSocket message. The parsers of headers and heartbeats must agree with prost, and reports must fit into
@@ -36,6 +45,29 @@ pub fn message(input: &[u8]) {
     }
 }
 
+/// Gives a client a message of its server. Whatever the client sends next must be valid for our server.
+pub fn client(input: &[u8]) {
+    let (now, settings) = (Instant::now(), ServerSettings::new("ws://server"));
+    let status = AgentStatus { capabilities: CapabilitySet::from_bits(0xffff), ..AgentStatus::default() };
+    let mut session = ClientSession::new(InstanceUid::NIL, status, settings, 0, now);
+    for _ in 0..2 {
+        while let Some(action) = session.poll_action(now) {
+            if let Action::Send(message) = action {
+                decode(message.encode_to_vec().into()).unwrap();
+            }
+        }
+        session.receive(Bytes::copy_from_slice(input), now);
+        while let Some(event) = session.poll_event(now) {
+            if let Event::ConnectionSettings(offer) = event
+                && let Ok(settings) = session.settings().with_offer(&offer.opamp.unwrap_or_default())
+            {
+                session.try_settings(settings, now);
+            }
+        }
+        assert!(session.action_deadline().is_some());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use input_cost::run_corpus;
@@ -45,6 +77,11 @@ mod tests {
     #[test]
     fn message_decoders_handle_the_mutated_corpus() {
         run_corpus("message", message);
+    }
+
+    #[test]
+    fn client_handles_the_mutated_corpus() {
+        run_corpus("client", client);
     }
 
     #[test]

@@ -1,0 +1,263 @@
+//! The offered settings and the keys that the supervisor has, and which of them it connects with.
+
+use bytes::Bytes;
+use jiff::{SignedDuration, Timestamp};
+use opamp::{
+    client::SettingsError,
+    messages::{ConnectionSettingsOffers, OpAmpConnectionSettings, TlsCertificate},
+};
+use opamp_client::{ConnectionFailure, PrivateKey, ServerSettings, SetupError, check_settings};
+
+use crate::storage::Stored;
+
+/// The time until the next request if a certificate has no readable end, or seems expired to a wrong clock.
+const UNKNOWN_LIFETIME: SignedDuration = SignedDuration::from_hours(1);
+
+/// A server that issues very short certificates gets no more requests than one in this time.
+const LEAST_LIFETIME: SignedDuration = SignedDuration::from_secs(10);
+
+/// What the server has offered for its own connection. Each offer is complete, and has its private key.
+#[derive(Clone, PartialEq, prost::Message)]
+#[prost(skip_debug)]
+pub struct Credentials {
+    #[prost(message, optional, tag = "1")]
+    pub accepted: Option<OpAmpConnectionSettings>,
+    /// Newer settings that have not worked yet. The server may already have dropped the accepted ones (CON-10).
+    #[prost(message, optional, tag = "2")]
+    pub candidate: Option<OpAmpConnectionSettings>,
+    /// The hash of the last offer whose section for OpAMP has worked.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub hash: Bytes,
+    /// The key, in PEM, for which a certificate is requested. Empty if none is.
+    #[prost(string, tag = "4")]
+    pub requested_key: String,
+    /// When to request the next certificate, in seconds since 1970. Zero means at once.
+    #[prost(int64, tag = "5")]
+    pub renew_at: i64,
+}
+
+impl Stored for Credentials {
+    const FILE: &'static str = "connection.pb";
+}
+
+/// Why offered settings are not even tried. The server gets the text.
+#[derive(Debug, thiserror::Error)]
+pub enum OfferError {
+    #[error(transparent)]
+    Incomplete(#[from] SettingsError),
+    #[error(transparent)]
+    Invalid(#[from] SetupError),
+    #[error("the settings turn off TLS or its verification, which the supervisor's file has on")]
+    Insecure,
+    #[error("{0}, so the supervisor cannot store the settings")]
+    Storage(#[from] std::io::Error),
+}
+
+impl Credentials {
+    /// Returns to the settings of the file.
+    pub fn forget_offers(&mut self) {
+        self.accepted = None;
+        self.candidate = None;
+    }
+
+    /// Returns the settings for the first connection. `local` are those of the file.
+    pub fn first_choice(&self, local: &ServerSettings) -> ServerSettings {
+        self.stored_settings(local).next().unwrap_or_else(|| local.clone())
+    }
+
+    /// Returns the stored settings, newest first.
+    fn stored_settings(&self, local: &ServerSettings) -> impl Iterator<Item = ServerSettings> {
+        self.candidate.iter().chain(&self.accepted).filter_map(|offer| settings_of(offer, local).ok())
+    }
+
+    /// Returns what else may work when the settings in use keep failing.
+    pub fn alternatives(
+        &self,
+        in_use: &ServerSettings,
+        local: &ServerSettings,
+        failure: &ConnectionFailure,
+    ) -> Vec<ServerSettings> {
+        let local_endpoint = ServerSettings {
+            headers: in_use.headers.clone(),
+            token_file: in_use.token_file.clone(),
+            certificate: in_use.certificate.clone(),
+            heartbeat_interval: in_use.heartbeat_interval,
+            ..local.clone()
+        };
+        let mut alternatives: Vec<_> = self.stored_settings(local).collect();
+        match failure {
+            ConnectionFailure::Busy { .. } => return Vec::new(),
+            ConnectionFailure::Refused(_) => alternatives.push(local.clone()),
+            ConnectionFailure::NoAnswer | ConnectionFailure::Broken(_) => {
+                alternatives.extend([local_endpoint, local.clone()]);
+                // When the server returns, it would take the agent with the token for another one.
+                if self.has_certificate(in_use) {
+                    alternatives.retain(|settings| self.has_certificate(settings));
+                }
+            }
+        }
+        alternatives.retain(|settings| settings != in_use);
+        alternatives.dedup();
+        alternatives
+    }
+
+    /// Returns whether the settings use an offered certificate.
+    pub fn has_certificate(&self, settings: &ServerSettings) -> bool {
+        self.certificates().any(|offered| settings.certificate.as_ref() == Some(offered))
+    }
+
+    fn certificates(&self) -> impl Iterator<Item = &TlsCertificate> {
+        self.candidate.iter().chain(&self.accepted).filter_map(|offer| offer.certificate.as_ref())
+    }
+
+    /// Adds the supervisor's own key to each certificate that has come without one (CSR-06).
+    pub fn add_keys(&self, offer: &mut ConnectionSettingsOffers) -> Result<(), SettingsError> {
+        let own = [&mut offer.own_metrics, &mut offer.own_traces, &mut offer.own_logs].into_iter().flatten();
+        let certificates = own
+            .map(|section| &mut section.certificate)
+            .chain(offer.other_connections.values_mut().map(|section| &mut section.certificate))
+            .chain(offer.opamp.as_mut().map(|section| &mut section.certificate));
+        for certificate in certificates.flatten().filter(|certificate| certificate.private_key.is_empty()) {
+            certificate.private_key = self.key_for(&certificate.cert).ok_or(SettingsError::KeyMissing)?;
+        }
+        Ok(())
+    }
+
+    fn key_for(&self, certificate: &[u8]) -> Option<Bytes> {
+        let requested = Bytes::from(self.requested_key.clone());
+        let mut keys = self.certificates().map(|known| known.private_key.clone()).chain([requested]);
+        keys.find(|pem| PrivateKey::from_pem(&String::from_utf8_lossy(pem)).is_ok_and(|key| key.matches(certificate)))
+    }
+
+    /// Makes an offer the candidate, and returns the settings to try.
+    pub fn propose(
+        &mut self,
+        mut offer: OpAmpConnectionSettings,
+        local: &ServerSettings,
+    ) -> Result<ServerSettings, OfferError> {
+        // Unset parts are unchanged (CON-22, CON-23).
+        if let Some(accepted) = &self.accepted {
+            offer.tls = offer.tls.or_else(|| accepted.tls.clone());
+            offer.proxy = offer.proxy.or_else(|| accepted.proxy.clone());
+        }
+        let settings = settings_of(&offer, local)?;
+        check_settings(&settings)?;
+        self.candidate = Some(offer);
+        Ok(settings)
+    }
+
+    /// Keeps the candidate, and forgets the settings before it.
+    pub fn accept_candidate(&mut self, now: Timestamp) {
+        let Some(candidate) = self.candidate.take() else { return };
+        let previous = self.accepted.take().and_then(|accepted| accepted.certificate);
+        if candidate.certificate != previous {
+            let renew_at = candidate.certificate.as_ref().map(|certificate| renewal_time(&certificate.cert, now));
+            self.renew_at = renew_at.map_or(0, Timestamp::as_second);
+        }
+        if candidate.certificate.as_ref().is_some_and(|it| it.private_key == self.requested_key.as_bytes()) {
+            self.requested_key.clear();
+        }
+        self.accepted = Some(candidate);
+    }
+}
+
+fn settings_of(offer: &OpAmpConnectionSettings, local: &ServerSettings) -> Result<ServerSettings, OfferError> {
+    let settings = local.with_offer(offer)?;
+    if local.is_secure() && !settings.is_secure() {
+        return Err(OfferError::Insecure);
+    }
+    Ok(settings)
+}
+
+/// Returns when two thirds of the time that the certificate has left are over.
+fn renewal_time(pem: &[u8], now: Timestamp) -> Timestamp {
+    let parsed = x509_parser::pem::parse_x509_pem(pem).ok();
+    let end = parsed.and_then(|(_, pem)| Some(pem.parse_x509().ok()?.validity().not_after.timestamp()));
+    let left = end.map(|end| SignedDuration::from_secs(end - now.as_second())).filter(SignedDuration::is_positive);
+    let wait = left.map_or(UNKNOWN_LIFETIME, |left| (left / 3 * 2).max(LEAST_LIFETIME));
+    now.checked_add(wait).unwrap_or(Timestamp::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, KeyPair};
+
+    use super::*;
+
+    const DAY: i64 = 24 * 60 * 60;
+
+    fn local() -> ServerSettings {
+        ServerSettings { token_file: Some("token".into()), ..ServerSettings::new("wss://local") }
+    }
+
+    /// Returns an offer with a certificate for this key, which ends on day 30 of 1970.
+    fn issued(key: &str) -> ConnectionSettingsOffers {
+        let mut parameters = CertificateParams::default();
+        parameters.not_after = rcgen::date_time_ymd(1970, 1, 31);
+        let cert = parameters.self_signed(&KeyPair::from_pem(key).unwrap()).unwrap().pem().into();
+        let certificate = Some(TlsCertificate { cert, ..<_>::default() });
+        let opamp =
+            OpAmpConnectionSettings { destination_endpoint: "wss://offered".into(), certificate, ..<_>::default() };
+        ConnectionSettingsOffers { opamp: Some(opamp), ..<_>::default() }
+    }
+
+    fn with_candidate() -> Credentials {
+        let mut credentials = Credentials { requested_key: PrivateKey::generate().unwrap().to_pem(), ..<_>::default() };
+        let mut offer = issued(&credentials.requested_key);
+        credentials.add_keys(&mut offer).unwrap();
+        credentials.propose(offer.opamp.unwrap(), &local()).unwrap();
+        credentials
+    }
+
+    #[test]
+    fn certificate_ends_the_request_and_is_renewed_after_two_thirds() {
+        let mut credentials = with_candidate();
+        credentials.accept_candidate(Timestamp::UNIX_EPOCH);
+        assert_eq!((credentials.requested_key.as_str(), credentials.renew_at), ("", 20 * DAY));
+    }
+
+    #[test]
+    fn clock_far_ahead_causes_no_flood_of_requests() {
+        let mut credentials = with_candidate();
+        credentials.accept_candidate(Timestamp::from_second(99 * DAY).unwrap());
+        assert_eq!(credentials.renew_at, 99 * DAY + 3_600);
+    }
+
+    #[test]
+    fn certificate_for_another_key_is_refused() {
+        let mut offer = issued(&PrivateKey::generate().unwrap().to_pem());
+        assert_eq!(with_candidate().add_keys(&mut offer), Err(SettingsError::KeyMissing));
+    }
+
+    #[test]
+    fn start_during_a_trial_uses_the_candidate() {
+        assert_eq!(with_candidate().first_choice(&local()).endpoint, "wss://offered");
+    }
+
+    #[test]
+    fn token_is_tried_only_if_the_server_refuses_the_certificate() {
+        let credentials = with_candidate();
+        let in_use = credentials.first_choice(&local());
+        for (failure, expected) in [
+            (ConnectionFailure::NoAnswer, vec![("wss://local", true)]),
+            (ConnectionFailure::Refused(String::new()), vec![("wss://local", false)]),
+            (ConnectionFailure::Busy { retry_after: None }, vec![]),
+        ] {
+            let alternatives = credentials.alternatives(&in_use, &local(), &failure);
+            let found: Vec<_> =
+                alternatives.iter().map(|it| (it.endpoint.as_str(), it.certificate.is_some())).collect();
+            assert_eq!(found, expected, "{failure}");
+        }
+    }
+
+    #[test]
+    fn server_cannot_turn_off_tls() {
+        let plain = OpAmpConnectionSettings { destination_endpoint: "ws://offered".into(), ..<_>::default() };
+        let tls = Some(opamp::messages::TlsConnectionSettings { insecure_skip_verify: true, ..<_>::default() });
+        let unverified =
+            OpAmpConnectionSettings { destination_endpoint: "wss://offered".into(), tls, ..<_>::default() };
+        for offer in [plain, unverified] {
+            assert!(matches!(Credentials::default().propose(offer, &local()), Err(OfferError::Insecure)));
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! Runs one agent, and lets an OpAMP server configure and upgrade it. `docs/supervisor.md` describes the behaviour.
+//!
+//! One loop in [`supervisor`] owns all state, and passes the server's offers on:
+//!
+//! * [`connection`] tries and stores connection settings, and has the certificate.
+//! * [`packages`] verifies, downloads and unpacks executables.
+//! * [`runner`] tries each new [`release`], and keeps a working one running. It gets the agent's files from
+//!   [`rendition`], which asks [`collector`] and [`policy`], and processes from [`agent`].
+//!
+//! Only [`storage`] knows where files are.
+
+mod agent;
+mod collector;
+mod command_line;
+mod connection;
+mod description;
+mod packages;
+mod policy;
+mod release;
+mod rendition;
+mod runner;
+mod settings;
+mod storage;
+mod supervisor;
+mod yaml;
+
+pub use command_line::main;

@@ -1,0 +1,79 @@
+//! Which texts of a configuration are paths, and where they lead.
+
+use std::path::{Path, PathBuf};
+
+/// The last words of keys whose values are paths, such as `include`, `ca_file` and `output_paths`.
+const PATH_WORDS: &[&str] =
+    &["dir", "directories", "directory", "dirs", "file", "filename", "files", "include", "path", "paths"];
+
+/// Characters that make a pattern of a path.
+const PATTERN_CHARACTERS: [char; 5] = ['*', '?', '[', '{', '\\'];
+
+/// No file system takes a longer path.
+const PATH_LIMIT: usize = 4_096;
+
+/// Returns whether the value at these keys is a path, whatever it looks like.
+pub fn is_key_of_path(keys: &[&str]) -> bool {
+    let Some(key) = keys.last().map(|key| key.to_lowercase()) else { return false };
+    let component = keys.get(1).and_then(|id| id.split('/').next()).unwrap_or_default();
+    // These are parts of a URL.
+    if key.ends_with("url_path") || key == "metrics_path" || key == "path" && component.starts_with("health") {
+        return false;
+    }
+    // Elsewhere, `include` selects metrics, devices and the like.
+    if key == "include" {
+        return keys.first() == Some(&"receivers") && keys.len() == 3;
+    }
+    key.rsplit('_').next().is_some_and(|word| PATH_WORDS.contains(&word)) || key.ends_with("file")
+}
+
+/// Returns the path that a text names. Under an unknown key, a text is a path if its first directory exists.
+pub fn named_by<'a>(text: &'a str, keys: &[&str]) -> Option<&'a str> {
+    let is_stream = matches!(text, "stdout" | "stderr") && keys.last().is_some_and(|key| key.ends_with("output_paths"));
+    // Patterns that exclude files read none.
+    if text.is_empty() || is_stream || keys.get(2) == Some(&"exclude") && keys.len() == 3 {
+        return None;
+    }
+    if let Some(path) = ["file://", "unix://", "file:", "unix:"].iter().find_map(|scheme| text.strip_prefix(scheme)) {
+        return Some(path);
+    }
+    if is_key_of_path(keys) {
+        return Some(text);
+    }
+    let relative = text.trim_start_matches('/');
+    let first = relative.split('/').next().filter(|first| !first.is_empty() && text.contains('/'))?;
+    let first = &text[..text.len() - relative.len() + first.len()];
+    Path::new(first).exists().then_some(text)
+}
+
+/// Returns whether everything that a path or a pattern can name is in an allowed directory, and outside of `storage`.
+pub fn is_inside(text: &str, allowed: &[PathBuf], storage: &Path) -> bool {
+    // A pattern such as `{.,a}{.,b}` or `\.\.` can spell `..`, and so can `%2e%2e` in a URL.
+    let without_pattern: String = text.chars().filter(|character| !"{},\\[]".contains(*character)).collect();
+    let has_alternative_dot =
+        text.contains('{') && ["{.", ",.", ".}", ".,", "/.{"].iter().any(|dot| text.contains(dot));
+    if text.len() > PATH_LIMIT
+        || without_pattern.contains("..")
+        || has_alternative_dot
+        || text.to_lowercase().contains("%2")
+    {
+        return false;
+    }
+    let fixed: PathBuf = Path::new(text)
+        .components()
+        .take_while(|it| !it.as_os_str().to_string_lossy().contains(PATTERN_CHARACTERS))
+        .collect();
+    let Some((path, storage)) = resolve(&fixed).zip(resolve(storage)) else { return false };
+    if path.starts_with(&storage) || storage.starts_with(&path) {
+        return false;
+    }
+    allowed.iter().filter_map(|directory| resolve(directory)).any(|directory| path.starts_with(directory))
+}
+
+/// Follows the links in the part of a path that exists.
+fn resolve(path: &Path) -> Option<PathBuf> {
+    let absolute = std::env::current_dir().unwrap_or_default().join(path);
+    absolute
+        .ancestors()
+        .find_map(|existing| Some(existing.canonicalize().ok()?.join(absolute.strip_prefix(existing).ok()?)))
+}

@@ -1,0 +1,107 @@
+//! Tests of the local policy, with a machine in a temporary directory.
+
+use std::{fs, os::unix::fs::symlink};
+
+use super::*;
+
+/// Checks a file, in which `ROOT` is the machine. Its policy allows `logs`, which has a link and the storage in it.
+fn check(file: &str) -> Result<(), String> {
+    let root = tempfile::tempdir().unwrap();
+    let (logs, storage) = (root.path().join("logs"), root.path().join("logs/own/storage"));
+    fs::create_dir_all(&storage).unwrap();
+    symlink("/etc", logs.join("link")).unwrap();
+    let kinds = [("receivers", vec!["filelog".into(), "otlp".into()]), ("extensions", vec!["health_check".into()])];
+    let policy = Policy {
+        components: Some(kinds.into_iter().map(|(kind, names)| (kind.into(), names)).collect()),
+        directories: Some(vec![logs]),
+        environment: Some(vec!["SECRET".into(), "UNSET".into()]),
+    };
+    let variable = |name: &str| (name == "SECRET").then(|| "/etc/s3cret".into());
+    let root = root.path().to_str().unwrap();
+    let file = crate::yaml::read(&file.replace("ROOT", root)).unwrap();
+    let result = policy.check(&file, &Machine { variable: &variable, storage: &storage });
+    result.map_err(|violation| violation.rule.to_string().replace(root, "ROOT"))
+}
+
+fn check_setting(setting: &str) -> Result<(), String> {
+    check(&format!("receivers:\n  filelog:\n    {setting}"))
+}
+
+#[test]
+fn only_listed_components_are_allowed() {
+    assert_eq!(check("receivers: {otlp/second: , filelog: }\nexporters:"), Ok(()));
+    for (file, expected) in [
+        ("receivers: {journald/otlp: }", "the type journald is not in policy.components.receivers"),
+        ("exporters: {otlp: }", "the type otlp is not in policy.components.exporters"),
+        ("x: &x {journald: }\nreceivers: {<<: *x}", "the type journald is not in policy.components.receivers"),
+        ("receivers::journald: {}", "a key with :: cannot be checked"),
+        ("receivers: ${file:ROOT/logs/a/b}", "a section that is not a map cannot be checked"),
+    ] {
+        assert_eq!(check(file), Err(expected.into()), "{file}");
+    }
+}
+
+#[test]
+fn paths_in_listed_directories_and_parts_of_urls_are_allowed() {
+    for setting in [
+        "include: [ROOT/logs/app/**/*.log, 'ROOT/logs/app/*.{log,txt}']",
+        "exclude: [/etc/*]",
+        "token: ${file:ROOT/logs/token}",
+        "endpoint: https://example.com/etc/passwd",
+        "traces_url_path: /v1/traces",
+        "separator: /",
+        "endpoint: ${env:UNSET:-localhost:4317}",
+        "regex: '^$${file:/etc/passwd}'",
+    ] {
+        assert_eq!(check_setting(setting), Ok(()), "{setting}");
+    }
+    assert_eq!(check("extensions: {health_check: {path: /health}}"), Ok(()));
+    assert_eq!(check("service: {telemetry: {logs: {output_paths: [stderr]}}}"), Ok(()));
+}
+
+#[test]
+fn no_spelling_of_a_path_leaves_the_listed_directories() {
+    for setting in [
+        "include: [/etc/shadow]",
+        "include: /etc/shadow",
+        "include: ['/e*/shadow']",
+        "include: ['*/shadow']",
+        "include: [relative.log]",
+        "include: [ROOT/logs-of-others/a]",
+        "include: [ROOT/logs/../secret]",
+        "include: ['ROOT/logs/a/{.,x}{.,y}/{.,x}{.,y}/secret']",
+        r"include: ['ROOT/logs/a/\.\./\.\./secret']",
+        "include: [ROOT/logs/link/shadow]",
+        "include: [ROOT/logs/own/storage/connection.pb]",
+        "include: ['ROOT/logs/**/*']",
+        "include: ['${env:UNSET:-/e}tc/shadow']",
+        "tls: {ca_file: /absent/ca.crt}",
+        "unknown: /etc/shadow",
+        "unknown: //etc/shadow",
+        "unknown: ../secret",
+        "unknown: unix:///run/docker.sock",
+        "unknown: file://ROOT/logs/a/%2e%2e/%2e%2e/secret",
+        "token: Bearer ${file:/etc/shadow}",
+        "token: $$${file:/etc/shadow}",
+    ] {
+        let error = check_setting(setting).unwrap_err();
+        assert!(error.ends_with("is not inside policy.directories"), "{setting}: {error}");
+    }
+}
+
+#[test]
+fn references_cannot_hide_anything() {
+    for (setting, expected) in [
+        ("token: ${env:HOME}", "the variable HOME is not in policy.environment"),
+        ("token: ${HOME}", "the variable HOME is not in policy.environment"),
+        ("include: ${https://example.com/paths}", "the provider https hides"),
+        ("include: '${yaml:[/etc/shadow]}'", "the provider yaml hides"),
+        ("include: '${env:UNSET:-[/etc/shadow]}'", "a default with other characters"),
+        ("include: '${${env:UNSET:-file}:/etc/shadow}'", "a reference inside a reference"),
+        ("include: ${file:ROOT/logs/app.log}", "a path that comes from a file"),
+        ("include: ['${env:SECRET}']", "the path ${env:SECRET} is not inside"),
+    ] {
+        let error = check_setting(setting).unwrap_err();
+        assert!(error.starts_with(expected), "{setting}: {error}");
+    }
+}

@@ -1,0 +1,283 @@
+//! Turns a release into the files that the agent reads.
+
+use std::{collections::BTreeMap, path::Path};
+
+use bytes::Bytes;
+use opamp::{
+    messages::{AgentConfigFile, AgentConfigMap},
+    text::shorten,
+};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use crate::{
+    collector::{
+        self, ShapeError,
+        destinations::{self, DestinationError, SideFiles},
+        logs::{self, HiddenLevels},
+    },
+    policy::{Machine, PolicyViolation},
+    release::Release,
+    settings::{AgentKind, ConfigSource, Settings},
+    storage,
+    yaml::{self, YamlError},
+};
+
+/// Maximum number of remote files.
+const FILES_LIMIT: usize = 256;
+
+/// Maximum size of a collector's remote files together, in bytes. Parsed, they need up to a hundred times as much.
+const COLLECTOR_BYTES_LIMIT: usize = 2 << 20;
+
+/// The files of one release.
+pub struct Rendition {
+    /// The name of their directory. Equal files have the same one.
+    pub id: String,
+    pub files: BTreeMap<String, Bytes>,
+    /// What the server may know: the local and remote files, without the credentials of destinations.
+    pub effective: AgentConfigMap,
+    pub hidden_levels: HiddenLevels,
+}
+
+/// Why a release has no files. The server gets the text.
+#[derive(Debug, thiserror::Error)]
+pub enum RenderError {
+    #[error("the configuration has no file")]
+    NoFile,
+    #[error("the configuration has more than {FILES_LIMIT} files")]
+    TooManyFiles,
+    #[error("the configuration has more than {COLLECTOR_BYTES_LIMIT} bytes")]
+    TooLarge,
+    #[error("the file name {0:?} is not allowed; use a plain name without a directory")]
+    FileName(String),
+    #[error("none of the files has the name {0} of agent.config_name")]
+    NoMainFile(String),
+    #[error("{reason} (in the file {file:?})")]
+    Syntax { file: String, reason: YamlError },
+    #[error("the file {0:?} is not a map of YAML in UTF-8")]
+    NotAMap(String),
+    #[error(transparent)]
+    Policy(#[from] PolicyViolation),
+    #[error(transparent)]
+    Destination(#[from] DestinationError),
+    #[error(transparent)]
+    Shape(#[from] ShapeError),
+}
+
+/// Returns the files of a release, or `None` if the agent has no configuration at all. `identity` has the attributes
+/// for the agent's own telemetry.
+pub fn render(
+    release: &Release,
+    settings: &Settings,
+    identity: &BTreeMap<String, String>,
+) -> Result<Option<Rendition>, RenderError> {
+    if release.config.is_none() && !settings.agent.has_local_config() {
+        return Ok(None);
+    }
+    let no_files = BTreeMap::new();
+    let remote = release.config.as_ref().and_then(|offer| offer.config.as_ref()).map_or(&no_files, |it| &it.config_map);
+    if remote.len() > FILES_LIMIT {
+        return Err(RenderError::TooManyFiles);
+    }
+    match settings.agent.kind {
+        AgentKind::Collector => render_collector(remote, release, settings, identity).map(Some),
+        AgentKind::Generic => render_generic(remote, settings).map(Some),
+    }
+}
+
+/// Returns whether a name stays in its directory.
+pub fn is_plain_name(name: &str) -> bool {
+    !matches!(name, "" | "." | "..") && name.len() <= 255 && !name.contains(['/', '\0'])
+}
+
+/// Remote files replace the local one. They reach the agent byte for byte.
+fn render_generic(remote: &BTreeMap<String, AgentConfigFile>, settings: &Settings) -> Result<Rendition, RenderError> {
+    let main_name = &settings.agent.config_name;
+    let mut effective = remote.clone();
+    for source in &settings.agent.sources {
+        if let ConfigSource::Local(content) = source
+            && remote.is_empty()
+        {
+            effective.insert(main_name.clone(), AgentConfigFile { body: content.clone().into(), ..<_>::default() });
+        }
+    }
+    if effective.is_empty() {
+        return Err(RenderError::NoFile);
+    }
+    let mut files = BTreeMap::new();
+    for (name, file) in &effective {
+        let name = if effective.len() == 1 || name.is_empty() { main_name } else { name };
+        if !is_plain_name(name) || files.insert(name.clone(), file.body.clone()).is_some() {
+            return Err(RenderError::FileName(shorten(name, 100)));
+        }
+    }
+    if !files.contains_key(main_name) {
+        return Err(RenderError::NoMainFile(main_name.clone()));
+    }
+    let effective = AgentConfigMap { config_map: effective };
+    Ok(Rendition { id: id_of(&files), files, effective, hidden_levels: HiddenLevels::default() })
+}
+
+fn render_collector(
+    remote: &BTreeMap<String, AgentConfigFile>,
+    release: &Release,
+    settings: &Settings,
+    identity: &BTreeMap<String, String>,
+) -> Result<Rendition, RenderError> {
+    let variable = |name: &str| settings.agent.variable(name);
+    let machine = Machine { variable: &variable, storage: &settings.storage };
+    let mut config = merge_sources(remote, settings, &machine)?;
+    let body = serde_saphyr::to_string(&config).unwrap_or_else(|_| config.to_string()).into();
+    let effective = AgentConfigFile { body, content_type: "text/yaml".into(), role: String::new() };
+
+    let hidden_levels = logs::reveal(&mut config, variable)?;
+    let destinations = release.destinations.clone().unwrap_or_default();
+    for (name, connection) in &destinations.other_connections {
+        let offered = destinations::exporter_settings(connection)?;
+        settings.policy.check_values(&json!({"exporters": {name: offered}}), &machine)?;
+        // A configuration that has this exporter may come later.
+        if let Some(exporter) = config.get_mut("exporters").and_then(|exporters| exporters.get_mut(name)) {
+            yaml::merge(exporter, offered);
+        }
+    }
+
+    // The configuration names files in its own directory, whose name depends on the content.
+    let files_in = |directory: &Path| -> Result<_, RenderError> {
+        let (mut config, mut files) = (config.clone(), BTreeMap::new());
+        let mut side_files = SideFiles { directory, files: &mut files };
+        destinations::add_own_telemetry(&mut config, &destinations, identity, &mut side_files)?;
+        files.insert(settings.agent.config_name.clone(), yaml::write_unambiguously(&config).into());
+        Ok(files)
+    };
+    let id = id_of(&files_in(&settings.storage)?);
+    let files = files_in(&storage::rendition_directory(&settings.storage, &id))?;
+    let effective = AgentConfigMap { config_map: [(String::new(), effective)].into() };
+    Ok(Rendition { id, files, effective, hidden_levels })
+}
+
+fn merge_sources(
+    remote: &BTreeMap<String, AgentConfigFile>,
+    settings: &Settings,
+    machine: &Machine<'_>,
+) -> Result<Value, RenderError> {
+    if remote.values().map(|file| file.body.len()).sum::<usize>() > COLLECTOR_BYTES_LIMIT {
+        return Err(RenderError::TooLarge);
+    }
+    let mut config = json!({});
+    for source in &settings.agent.sources {
+        match source {
+            ConfigSource::Local(content) => collector::merge_file(&mut config, parse("local", content.as_bytes())?),
+            ConfigSource::Remote => {
+                for (name, file) in remote {
+                    let document = parse(name, &file.body)?;
+                    settings.policy.check(&document, machine)?;
+                    collector::merge_file(&mut config, document);
+                }
+            }
+        }
+    }
+    Ok(config)
+}
+
+fn parse(name: &str, body: &[u8]) -> Result<Value, RenderError> {
+    let file = shorten(name, 100);
+    let Ok(text) = std::str::from_utf8(body) else { return Err(RenderError::NotAMap(file)) };
+    match yaml::read(text) {
+        Ok(document @ (Value::Null | Value::Object(_))) => Ok(document),
+        Ok(_) => Err(RenderError::NotAMap(file)),
+        Err(reason) => Err(RenderError::Syntax { file, reason }),
+    }
+}
+
+fn id_of(files: &BTreeMap<String, Bytes>) -> String {
+    let mut hash = Sha256::new();
+    for (name, content) in files {
+        hash.update(format!("{name}\0{}\0", content.len()));
+        hash.update(content);
+    }
+    hex::encode(&hash.finalize()[..16])
+}
+
+#[cfg(test)]
+mod tests {
+    use opamp::messages::{AgentRemoteConfig, ConnectionSettingsOffers, OtherConnectionSettings};
+
+    use super::*;
+
+    fn release(files: &[(&str, &'static str)]) -> Release {
+        let file = |(name, body): &(&str, &'static str)| {
+            ((*name).to_owned(), AgentConfigFile { body: (*body).into(), ..<_>::default() })
+        };
+        let config = Some(AgentConfigMap { config_map: files.iter().map(file).collect() });
+        Release { config: Some(AgentRemoteConfig { config, config_hash: "hash".into() }), ..Release::default() }
+    }
+
+    fn render_with(settings: &str, release: &Release) -> Result<Rendition, String> {
+        render(release, &Settings::with(settings), &BTreeMap::new())
+            .map(Option::unwrap)
+            .map_err(|error| error.to_string())
+    }
+
+    fn config_of(rendition: &Rendition) -> Value {
+        serde_json::from_slice(&rendition.files["config.yaml"]).unwrap()
+    }
+
+    #[test]
+    fn remote_files_follow_the_local_ones_in_the_order_of_their_names() {
+        let local = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&local, "{a: local, b: local, c: local}").unwrap();
+        let release = release(&[("2", "c: second"), ("1", "{b: first, c: first}"), ("3", "")]);
+        for (order, expected) in [
+            ("LOCAL", json!({"a": "local", "b": "first", "c": "second"})),
+            ("$REMOTE_CONFIG, LOCAL", json!({"a": "local", "b": "local", "c": "local"})),
+        ] {
+            let settings = format!("  config_files: [{}]", order.replace("LOCAL", local.path().to_str().unwrap()));
+            assert_eq!(config_of(&render_with(&settings, &release).unwrap()), expected);
+        }
+    }
+
+    #[test]
+    fn comment_changes_no_file() {
+        let id = |body| render_with("", &release(&[("a", body)])).unwrap().id;
+        assert_eq!(id("a: 1"), id("# a comment\na: 1"));
+        assert_ne!(id("a: 1"), id("a: 2"));
+    }
+
+    #[test]
+    fn other_connection_changes_its_exporter_and_stays_out_of_the_effective_configuration() {
+        let connection = OtherConnectionSettings { destination_endpoint: "s3cret".into(), ..<_>::default() };
+        let other_connections = [("otlp/a".into(), connection.clone()), ("absent".into(), connection)].into();
+        let destinations = Some(ConnectionSettingsOffers { other_connections, ..<_>::default() });
+        let release =
+            Release { destinations, ..release(&[("a", "exporters: {otlp/a: {endpoint: old, timeout: 1s}}")]) };
+        let rendition = render_with("", &release).unwrap();
+        assert_eq!(config_of(&rendition), json!({"exporters": {"otlp/a": {"endpoint": "s3cret", "timeout": "1s"}}}));
+        assert!(!String::from_utf8_lossy(&rendition.effective.config_map[""].body).contains("s3cret"));
+    }
+
+    #[test]
+    fn other_connection_cannot_exceed_the_policy() {
+        let other_settings = [("path".into(), "/etc/cron.d/job".into())].into();
+        let other_connections = [("file".into(), OtherConnectionSettings { other_settings, ..<_>::default() })].into();
+        let destinations = Some(ConnectionSettingsOffers { other_connections, ..<_>::default() });
+        let error = render_with("policy: {directories: []}", &Release { destinations, ..release(&[]) }).err().unwrap();
+        assert!(error.starts_with("the path /etc/cron.d/job is not inside policy.directories"), "{error}");
+    }
+
+    #[test]
+    fn files_of_another_program_stay_in_their_directory() {
+        for (files, expected) in [
+            (&[("../any", "a")][..], Ok(vec!["config.yaml"])),
+            (&[("", "a"), ("rules.yaml", "b")], Ok(vec!["config.yaml", "rules.yaml"])),
+            (&[("config.yaml", "a"), ("../escape", "b")], Err("the file name \"../escape\" is not allowed")),
+            (&[("a", "a"), ("b", "b")], Err("none of the files has the name config.yaml")),
+            (&[], Err("the configuration has no file")),
+        ] {
+            match (render_with("  kind: Generic", &release(files)), expected) {
+                (Ok(rendition), Ok(names)) => assert_eq!(rendition.files.keys().collect::<Vec<_>>(), names),
+                (Err(error), Err(start)) => assert!(error.starts_with(start), "{error}"),
+                (result, _) => panic!("{files:?}: {:?}", result.err()),
+            }
+        }
+    }
+}
