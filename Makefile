@@ -7,8 +7,9 @@ MAKEFLAGS += --no-print-directory
 
 CARGO ?= cargo
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
-# The one binary of the image and the end-to-end tests.
+# The binaries of the image and the end-to-end tests.
 OPERATOR := $(CURDIR)/dist/opamp-operator
+SUPERVISOR := $(CURDIR)/dist/opamp-supervisor
 # Helm and the other programs of the tests, in the user's cache. A nested make keeps PATH as it is.
 PROGRAMS := $(shell tests/programs.sh --path)
 export PATH := $(PROGRAMS):$(subst $(PROGRAMS):,,$(PATH))
@@ -87,11 +88,15 @@ plugin: ## Build kubectl-opamp without optimisation, for the tests
 
 # Only the last step gets the flag. RUSTFLAGS would build all dependencies a second time.
 .PHONY: dist
-dist: ## Build the static release binary dist/opamp-operator (OPAMP_OPERATOR_BIN=file: use this one)
+dist: ## Build the static release binaries in dist/ (OPAMP_OPERATOR_BIN=file, OPAMP_SUPERVISOR_BIN=file: use this one)
 ifndef OPAMP_OPERATOR_BIN
 	$(CARGO) rustc --profile dist --locked --bin opamp-operator -- -C target-feature=+crt-static
 endif
+ifndef OPAMP_SUPERVISOR_BIN
+	$(CARGO) rustc --profile dist --locked --package opamp-supervisor --bin opamp-supervisor -- -C target-feature=+crt-static
+endif
 	install -D '$(or $(OPAMP_OPERATOR_BIN),$(TARGET_DIR)/dist/opamp-operator)' '$(OPERATOR)'
+	install -D '$(or $(OPAMP_SUPERVISOR_BIN),$(TARGET_DIR)/dist/opamp-supervisor)' '$(SUPERVISOR)'
 	install -D -m 644 -t dist/licenses LICENSE licenses/glibc.txt
 
 .PHONY: image
@@ -103,10 +108,10 @@ else
 endif
 
 .PHONY: reproducible
-reproducible: image ## Compile everything a second time, and check that binary and image are the same
+reproducible: image ## Compile everything a second time, and check that binaries and image are the same
 	tests/delivery/rebuild.sh
 
-LIBRARIES := $(addprefix --package ,opamp opamp-server opamp-operator-api opamp-operator-core)
+LIBRARIES := $(addprefix --package ,opamp opamp-server opamp-client opamp-operator-api opamp-operator-core)
 
 .PHONY: package
 package: ## Package the library crates, and compile each package
