@@ -51,7 +51,8 @@ provide_node() {
   echo "export OPAMP_TEST_BROWSER='$here/node/browser.js'"
 }
 
-# A folder with opampsupervisor and otelcol-contrib.
+# A folder with opampsupervisor and otelcol-contrib, and three more builds of otelcol-contrib without opampextension:
+# bare/ (0.149.0), upgrade/ (0.150.0), and crashing/ (0.151.0), which passes `validate` and panics when it runs.
 provide_collector() {
   need go
   local stamp
@@ -65,6 +66,11 @@ provide_collector() {
       go build -mod=readonly -trimpath -ldflags '-s -w' -o "$cache/collector/otelcol-contrib" .
       go build -mod=readonly -trimpath -ldflags '-s -w' -o "$cache/collector/opampsupervisor" \
         github.com/open-telemetry/opentelemetry-collector-contrib/cmd/opampsupervisor
+      for build in bare:bare:0.149.0 upgrade:bare:0.150.0 crashing:crashing:0.151.0; do
+        IFS=: read -r folder variant version <<< "$build"
+        go build -mod=readonly -trimpath -ldflags "-s -w -X main.variant=$variant -X main.version=$version" \
+          -o "$cache/collector/$folder/otelcol-contrib" .
+      done
     ) >&2
     echo "$stamp" > "$cache/collector.stamp"
   fi

@@ -31,9 +31,16 @@ import (
 	"go.opentelemetry.io/collector/service/telemetry/otelconftelemetry"
 )
 
+// clients.sh sets these with the linker, so that other builds of the collector need no compilation.
+var (
+	version = "0.149.0"
+	// "bare" has no opampextension. "crashing" has none either, and panics when it runs.
+	variant = ""
+)
+
 func main() {
 	settings := otelcol.CollectorSettings{
-		BuildInfo: component.BuildInfo{Command: "otelcol-contrib", Description: "collector for tests", Version: "0.149.0"},
+		BuildInfo: component.BuildInfo{Command: "otelcol-contrib", Description: "collector for tests", Version: version},
 		Factories: factories,
 		ConfigProviderSettings: otelcol.ConfigProviderSettings{ResolverSettings: confmap.ResolverSettings{
 			ProviderFactories: []confmap.ProviderFactory{
@@ -42,13 +49,26 @@ func main() {
 			DefaultScheme: "env",
 		}},
 	}
-	if err := otelcol.NewCommand(settings).Execute(); err != nil {
+	command := otelcol.NewCommand(settings)
+	if variant == "crashing" {
+		// --version, components and validate do not get here.
+		command.RunE = panicking(command.RunE)
+	}
+	if err := command.Execute(); err != nil {
 		log.Fatalf("collector server run finished with error: %v", err) // the words of the distributions
 	}
 }
 
+// panicking returns a replacement for a function of cobra. The type parameter keeps cobra an indirect dependency.
+func panicking[Command any](func(Command, []string) error) func(Command, []string) error {
+	return func(Command, []string) error { panic("this build of the collector is broken") }
+}
+
 func factories() (otelcol.Factories, error) {
 	extensions, e1 := otelcol.MakeFactoryMap[extension.Factory](opampextension.NewFactory())
+	if variant != "" {
+		clear(extensions)
+	}
 	// The supervisor starts the collector with nop components until it has a configuration.
 	receivers, e2 := otelcol.MakeFactoryMap[receiver.Factory](
 		otlpreceiver.NewFactory(), hostmetricsreceiver.NewFactory(), nopreceiver.NewFactory(),
@@ -69,7 +89,7 @@ func factories() (otelcol.Factories, error) {
 func modules[F component.Factory](factories map[component.Type]F) map[component.Type]string {
 	listed := map[component.Type]string{}
 	for _, factory := range factories {
-		listed[factory.Type()] = "v0.149.0"
+		listed[factory.Type()] = "v" + version
 	}
 	return listed
 }
