@@ -2,6 +2,7 @@
 # Provides the real OpAMP clients and prints where they are, as `export` lines:
 #   eval "$(tests/e2e/clients.sh)"         all: OPAMP_TEST_AGENTS, OPAMP_TEST_PYTHON, OPAMP_TEST_NODE, OPAMP_TEST_COLLECTOR
 #   eval "$(tests/e2e/clients.sh agents)"  only what is named: agents, python, node, collector
+# For the supervisor's tests, and only if named: relay (OPAMP_TEST_RELAY), killer (OPAMP_TEST_KILLER), prometheus (OPAMP_TEST_PROMETHEUS).
 # Built and fetched once, outside the repository except for node_modules; made anew when a lock file changed.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -14,14 +15,18 @@ flock 9
 say() { echo "clients.sh: $*" >&2; }
 need() { command -v "$1" > /dev/null || { say "no $1 in PATH; tests/tools.sh says how to get it"; exit 1; }; }
 
-provide_agents() {
+build() { # name, package in agents/
   need go
   # Go's own build cache makes this a matter of a second when nothing changed.
-  (cd "$here/agents" && CGO_ENABLED=0 go build -mod=readonly -trimpath -o "$cache/agents.new" .) >&2
-  cmp -s "$cache/agents.new" "$cache/agents" || mv "$cache/agents.new" "$cache/agents"
-  rm -f "$cache/agents.new"
-  echo "export OPAMP_TEST_AGENTS='$cache/agents'"
+  (cd "$here/agents" && CGO_ENABLED=0 go build -mod=readonly -trimpath -o "$cache/$1.new" "$2") >&2
+  cmp -s "$cache/$1.new" "$cache/$1" || mv "$cache/$1.new" "$cache/$1"
+  rm -f "$cache/$1.new"
+  echo "export OPAMP_TEST_${1^^}='$cache/$1'"
 }
+
+provide_agents() { build agents .; }
+provide_relay() { build relay ./relay; }
+provide_killer() { build killer ./killer; }
 
 provide_python() {
   need python3
@@ -77,10 +82,41 @@ provide_collector() {
   echo "export OPAMP_TEST_COLLECTOR='$cache/collector'"
 }
 
+# A folder with Debian's prometheus and promtool. Unpacking them needs no root, and starts no service.
+provide_prometheus() {
+  local folder=$cache/prometheus/usr/bin
+  if [ -x /usr/bin/prometheus ] && [ -x /usr/bin/promtool ]; then
+    folder=/usr/bin
+  elif [ ! -d "$folder" ]; then
+    need apt-get
+    say "unpacking the system's package of Prometheus into $cache/prometheus (once; a few seconds)"
+    local work=$cache/prometheus.new
+    rm -rf "$work"
+    mkdir -p "$work/lists/partial"
+    (
+      cd "$work"
+      # The system's lists of packages may be old or absent, and only root can update them. Its hooks need root, too.
+      printf '#clear APT::Update::%s;\n' Pre-Invoke Post-Invoke Post-Invoke-Success > apt.conf
+      options=(-qq -c apt.conf -o "Dir::State::Lists=$work/lists" -o "Dir::Cache=$work" -o "APT::Sandbox::User=$(id -un)")
+      apt-get "${options[@]}" update
+      apt-get "${options[@]}" download prometheus
+      dpkg -x prometheus_*.deb root
+      # Since Debian 13, promtool has its own package.
+      if [ ! -x root/usr/bin/promtool ]; then
+        apt-get "${options[@]}" download promtool
+        dpkg -x promtool_*.deb root
+      fi
+    ) >&2
+    mv "$work/root" "$cache/prometheus"
+    rm -rf "$work"
+  fi
+  echo "export OPAMP_TEST_PROMETHEUS='$folder'"
+}
+
 [ $# -gt 0 ] || set -- agents python node collector
 for client; do
   case $client in
-    agents | python | node | collector) "provide_$client" ;;
+    agents | python | node | collector | relay | killer | prometheus) "provide_$client" ;;
     *) say "no client $client"; exit 2 ;;
   esac
 done

@@ -2,7 +2,10 @@ module agents
 
 go 1.26.0
 
-require github.com/open-telemetry/opamp-go v0.23.0
+require (
+	github.com/open-telemetry/opamp-go v0.23.0
+	google.golang.org/protobuf v1.36.11
+)
 
 require (
 	github.com/cenkalti/backoff/v4 v4.3.0 // indirect
@@ -12,6 +15,5 @@ require (
 	github.com/michel-laterman/proxy-connect-dialer-go v0.1.0 // indirect
 	github.com/pmezard/go-difflib v1.0.0 // indirect
 	github.com/stretchr/testify v1.10.0 // indirect
-	google.golang.org/protobuf v1.36.11 // indirect
 	gopkg.in/yaml.v3 v3.0.1 // indirect
 )
