@@ -1,11 +1,12 @@
 //! Who the agent is: what its executable says about itself, and what the machine and the file add.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use opamp::{
     InstanceUid,
     messages::{AgentCapabilities as Capability, AgentDescription, AvailableComponents, KeyValue},
 };
+use tokio::time::timeout;
 
 use crate::{
     agent::{Invocation, Process, Reaper},
@@ -13,6 +14,9 @@ use crate::{
     release::InstalledPackage,
     settings::{AgentKind, AgentSettings, Settings},
 };
+
+/// The agent starts only after it has been asked, so a program that does not know the question must not take long.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is known about an executable.
 pub struct Build {
@@ -37,15 +41,16 @@ impl Build {
         let ask = async |arguments| {
             let invocation =
                 Invocation { program: executable.into(), arguments, environment: &settings.agent.environment };
-            Process::run(&invocation, "the collector", reaper).await.lines
+            let finished = timeout(ANSWER_TIMEOUT, Process::run(&invocation, "the collector", reaper)).await;
+            finished.map(|finished| finished.lines).unwrap_or_default()
         };
         let version_lines = ask(vec!["--version".into()]).await;
-        if let Some((name, version)) = version_lines.iter().find_map(|line| line.split_once(" version ")) {
-            build.name = name.into();
-            build.version = Some(version.into());
-        } else {
+        let Some((name, version)) = version_lines.iter().find_map(|line| line.split_once(" version ")) else {
             tracing::warn!("The agent has not answered --version like a collector; is agent.kind right?");
-        }
+            return build;
+        };
+        build.name = name.into();
+        build.version = Some(version.into());
         if settings.capabilities.has(Capability::ReportsAvailableComponents) {
             build.components = components::parse(&ask(components::arguments()).await);
         }

@@ -26,8 +26,13 @@ use crate::{
 /// Maximum number of remote files.
 const FILES_LIMIT: usize = 256;
 
-/// Maximum size of a collector's remote files together, in bytes. Parsed, they need up to a hundred times as much.
+/// Maximum size of the remote files together, in bytes. They must fit into a report of the effective configuration.
+const BYTES_LIMIT: usize = 32 << 20;
+
+/// Maximum size of a collector's remote files together, in bytes, and the maximum of their [`yaml::weight`]. Large
+/// real configurations have some tens of kilobytes.
 const COLLECTOR_BYTES_LIMIT: usize = 2 << 20;
+const COLLECTOR_WEIGHT_LIMIT: usize = 10 << 20;
 
 /// The files of one release.
 pub struct Rendition {
@@ -46,8 +51,10 @@ pub enum RenderError {
     NoFile,
     #[error("the configuration has more than {FILES_LIMIT} files")]
     TooManyFiles,
-    #[error("the configuration has more than {COLLECTOR_BYTES_LIMIT} bytes")]
-    TooLarge,
+    #[error("the configuration has more than {limit} bytes")]
+    TooLarge { limit: usize },
+    #[error("the configuration has too many values, or its aliases expand to too much")]
+    TooHeavy,
     #[error("the file name {0:?} is not allowed; use a plain name without a directory")]
     FileName(String),
     #[error("none of the files has the name {0} of agent.config_name")]
@@ -78,6 +85,10 @@ pub fn render(
     let remote = release.config.as_ref().and_then(|offer| offer.config.as_ref()).map_or(&no_files, |it| &it.config_map);
     if remote.len() > FILES_LIMIT {
         return Err(RenderError::TooManyFiles);
+    }
+    let limit = if settings.agent.kind == AgentKind::Collector { COLLECTOR_BYTES_LIMIT } else { BYTES_LIMIT };
+    if remote.values().map(|file| file.body.len()).sum::<usize>() > limit {
+        return Err(RenderError::TooLarge { limit });
     }
     match settings.agent.kind {
         AgentKind::Collector => render_collector(remote, release, settings, identity).map(Some),
@@ -160,9 +171,7 @@ fn merge_sources(
     settings: &Settings,
     machine: &Machine<'_>,
 ) -> Result<Value, RenderError> {
-    if remote.values().map(|file| file.body.len()).sum::<usize>() > COLLECTOR_BYTES_LIMIT {
-        return Err(RenderError::TooLarge);
-    }
+    let mut weight = 0;
     let mut config = json!({});
     for source in &settings.agent.sources {
         match source {
@@ -170,6 +179,10 @@ fn merge_sources(
             ConfigSource::Remote => {
                 for (name, file) in remote {
                     let document = parse(name, &file.body)?;
+                    weight += yaml::weight(&document);
+                    if weight > COLLECTOR_WEIGHT_LIMIT {
+                        return Err(RenderError::TooHeavy);
+                    }
                     settings.policy.check(&document, machine)?;
                     collector::merge_file(&mut config, document);
                 }
@@ -234,6 +247,16 @@ mod tests {
             let settings = format!("  config_files: [{}]", order.replace("LOCAL", local.path().to_str().unwrap()));
             assert_eq!(config_of(&render_with(&settings, &release).unwrap()), expected);
         }
+    }
+
+    #[test]
+    fn many_small_files_cannot_add_up_to_a_bomb() {
+        let list = |item: &str| [item; 20].join(",");
+        let file = format!("{{a: &a [{}], b: &b [{}], c: [{}]}}", list("x"), list("*a"), list("*b")).leak();
+        let names: Vec<_> = (0..FILES_LIMIT).map(|number| number.to_string()).collect();
+        let files: Vec<_> = names.iter().map(|name| (name.as_str(), &*file)).collect();
+        assert!(render_with("", &release(&files[..1])).is_ok());
+        assert_eq!(render_with("", &release(&files)).err(), Some(RenderError::TooHeavy.to_string()));
     }
 
     #[test]

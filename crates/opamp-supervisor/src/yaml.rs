@@ -36,6 +36,17 @@ pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
         .map_err(|error| YamlError(error.render_with_formatter(&serde_saphyr::UserMessageFormatter)))
 }
 
+/// Returns a measure for the memory of a document: its texts, and 100 bytes for each value.
+pub fn weight(value: &Value) -> usize {
+    let content = match value {
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.iter().map(weight).sum(),
+        Value::Object(map) => map.iter().map(|(key, child)| key.len() + weight(child)).sum(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+    };
+    100 + content
+}
+
 /// Maps merge. Any other value replaces the earlier one, also a list and null.
 pub fn merge(earlier: &mut Value, later: Value) {
     match (earlier, later) {

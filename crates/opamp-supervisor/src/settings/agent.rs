@@ -109,7 +109,11 @@ impl AgentSettings {
             return Err(Fault::new("agent.config_name", "it must be the name of a file, without a directory"));
         }
         let default_reload = if section.use_hup_config_reload { Reload::Hangup } else { Reload::Restart };
-        let failure_output = section.failure_output.unwrap_or_else(|| vec!["Error reloading config".into()]);
+        let failure_output = section.failure_output.unwrap_or_else(|| match section.kind {
+            // It exits if it cannot reload, and its output can contain any text of the data.
+            AgentKind::Collector => Vec::new(),
+            AgentKind::Generic => vec!["Error reloading config".into()],
+        });
         if failure_output.iter().any(String::is_empty) {
             return Err(Fault::new("agent.failure_output", "an empty text would match every line"));
         }

@@ -12,13 +12,16 @@ use super::{ConnectionFailure, MESSAGE_LIMIT};
 use crate::{
     InstanceUid,
     messages::{AgentRemoteConfig, ConnectionSettingsOffers, CustomMessage, PackagesAvailable},
-    time::retry_delay,
+    time::{Rate, TokenBucket, retry_delay},
 };
 
 /// The pause before the agent gets the same offer again, and its maximum. A server repeats an offer to ask for another
 /// attempt, but some repeat it in each reply. The pause doubles, so that these cannot keep an agent restarting.
 const FIRST_REPEAT_PAUSE: Duration = Duration::from_secs(2);
 const MAX_REPEAT_PAUSE: Duration = Duration::from_secs(10 * 60);
+
+/// How fast the agent gets different offers of one kind. Each can cost it a restart, or a write to its disk.
+const OFFER_RATE: Rate = Rate { burst: 20, interval: Duration::from_secs(1) };
 
 /// Maximum number of custom messages that wait for the agent. Together they have at most [`MESSAGE_LIMIT`] bytes.
 const CUSTOM_LIMIT: usize = 1_024;
@@ -100,6 +103,7 @@ impl Inbox {
         }
         for slot in [&mut self.connection_settings, &mut self.packages, &mut self.remote_config] {
             if let Some((offer, _)) = slot.waiting.take_if(|(_, not_before)| *not_before <= now) {
+                slot.deliveries.take(1, OFFER_RATE, now);
                 return Some(offer);
             }
         }
@@ -126,6 +130,7 @@ pub(super) struct OfferSlot {
     /// When the agent reported the outcome. `None` while it owes one.
     finished_at: Option<Instant>,
     repeats: u32,
+    deliveries: TokenBucket,
     /// The offer, until the agent takes it, and when it may.
     waiting: Option<(Event, Instant)>,
 }
@@ -149,7 +154,8 @@ impl OfferSlot {
         };
         self.hash = Some(Bytes::copy_from_slice(hash));
         self.finished_at = None;
-        self.waiting = Some((offer, not_before));
+        let has_token_at = self.deliveries.empty_until(OFFER_RATE, now).unwrap_or(now);
+        self.waiting = Some((offer, not_before.max(has_token_at)));
         true
     }
 

@@ -88,6 +88,7 @@ pub struct ClientSession {
     /// Messages that were on their way when the UID changed still have this one.
     previous_uid: InstanceUid,
     wants_uid: bool,
+    uid_changes: TokenBucket,
     sequence_num: u64,
     settings: ServerSettings,
     trial: Option<Trial>,
@@ -123,6 +124,7 @@ impl ClientSession {
             uid,
             previous_uid: uid,
             wants_uid: false,
+            uid_changes: TokenBucket::default(),
             sequence_num: 0,
             settings,
             trial: None,

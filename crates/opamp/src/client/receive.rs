@@ -15,11 +15,15 @@ use crate::{
         ServerErrorResponseType, ServerToAgent, ServerToAgentFlags, server_error_response::Details,
     },
     text::{ERROR_LIMIT, shorten},
+    time::Rate,
     violation::Violation,
 };
 
-/// The agent echoes and stores hashes. The longest in use has 64 bytes.
-const HASH_LIMIT: usize = 1_024;
+/// The agent echoes and stores hashes, and the names and versions of packages. The longest hash in use has 64 bytes.
+const ECHO_LIMIT: usize = 1_024;
+
+/// How often the server can change the instance UID. The agent stores each one, and requests a certificate for it.
+const UID_RATE: Rate = Rate { burst: 5, interval: Duration::from_secs(60) };
 
 impl ClientSession {
     /// Processes one `ServerToAgent`, without the header of a WebSocket message. An invalid one ends the connection.
@@ -34,12 +38,16 @@ impl ClientSession {
         if !self.is_addressee(&message.instance_uid) {
             return;
         }
-        if let Link::Open(open) = &mut self.link {
-            open.is_awaiting_answer = false;
-        }
+        let Link::Open(open) = &mut self.link else { return };
+        let is_answer = std::mem::take(&mut open.is_awaiting_answer);
         // An error excludes all other fields (S2A-05).
         if let Some(error) = message.error_response.take() {
-            return self.receive_error(&error, now);
+            let event = self.receive_error(&error, now);
+            // Errors about no message would only fill the agent's log.
+            if let Some(event) = event.filter(|event| is_answer || matches!(event, Event::CertificateRefused(_))) {
+                self.inbox.notify(event);
+            }
+            return;
         }
         self.establish(now);
         self.reports.set_server_capabilities(message.capabilities);
@@ -75,22 +83,24 @@ impl ClientSession {
         self.inbox.notify(Event::Connected);
     }
 
-    fn receive_error(&mut self, error: &ServerErrorResponse, now: Instant) {
+    /// Returns an event unless the error ends the connection.
+    fn receive_error(&mut self, error: &ServerErrorResponse, now: Instant) -> Option<Event> {
         let words = shorten(&error.error_message, ERROR_LIMIT);
         if error.r#type() == ServerErrorResponseType::Unavailable {
             let retry_after = error.details.map(|Details::RetryInfo(retry)| retry.retry_after_nanoseconds);
-            let retry_after = retry_after.map(Duration::from_nanos);
-            return self.connection_failed(ConnectionFailure::Busy { retry_after }, now);
+            self.connection_failed(ConnectionFailure::Busy { retry_after: retry_after.map(Duration::from_nanos) }, now);
+            return None;
         }
         if self.trial.is_some() {
-            return self.connection_failed(ConnectionFailure::Broken(format!("the server answers: {words}")), now);
+            self.connection_failed(ConnectionFailure::Broken(format!("the server answers: {words}")), now);
+            return None;
         }
         // The refusal of a request can come with any later reply (AMB-29).
         let is_bad_request = error.r#type() == ServerErrorResponseType::BadRequest;
         if self.certificate_request.take_if(|request| is_bad_request && request.is_sent).is_some() {
-            return self.inbox.notify(Event::CertificateRefused(words));
+            return Some(Event::CertificateRefused(words));
         }
-        self.inbox.notify(Event::ServerError(words));
+        Some(Event::ServerError(words))
     }
 
     fn receive_requests(&mut self, message: &ServerToAgent, now: Instant) {
@@ -103,6 +113,7 @@ impl ClientSession {
         let assigned = message.agent_identification.as_ref();
         if let Some(uid) = assigned.and_then(|assigned| InstanceUid::from_wire(&assigned.new_instance_uid))
             && uid != self.uid
+            && self.uid_changes.try_take(UID_RATE, now).is_ok()
         {
             self.previous_uid = self.uid;
             self.uid = uid;
@@ -188,8 +199,10 @@ fn decode(payload: Bytes) -> Result<ServerToAgent, String> {
         message.connection_settings.as_ref().map(|offer| &offer.hash),
         message.packages_available.as_ref().map(|offer| &offer.all_packages_hash),
     ];
-    if hashes.into_iter().flatten().any(|hash| hash.len() > HASH_LIMIT) {
-        return Err(invalid(&format!("a hash has more than {HASH_LIMIT} bytes")));
+    let packages = message.packages_available.iter().flat_map(|offer| &offer.packages);
+    let of_packages = packages.flat_map(|(name, package)| [name.len(), package.version.len(), package.hash.len()]);
+    if hashes.into_iter().flatten().map(Bytes::len).chain(of_packages).any(|length| length > ECHO_LIMIT) {
+        return Err(invalid(&format!("a hash, or the name or version of a package, has more than {ECHO_LIMIT} bytes")));
     }
     Ok(message)
 }

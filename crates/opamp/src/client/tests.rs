@@ -548,6 +548,22 @@ fn flood_of_custom_messages_takes_bounded_memory() {
 }
 
 #[test]
+fn flood_of_offers_uids_and_errors_reaches_the_agent_slowly() {
+    let mut dialogue = Dialogue::websocket();
+    let mut events = Vec::new();
+    for hash in ["a", "b"].repeat(500) {
+        let new_instance_uid = InstanceUid::generate().as_bytes().to_vec().into();
+        let agent_identification = Some(AgentIdentification { new_instance_uid });
+        dialogue.answer(ServerToAgent { agent_identification, ..offering(hash) });
+        dialogue.answer(error(ServerErrorResponseType::Unknown, None));
+        events.extend(dialogue.events());
+    }
+    assert_eq!(events.len(), 20 + 5);
+    dialogue.now += SECOND;
+    assert_eq!(dialogue.events(), [Event::RemoteConfig(config("b"))]);
+}
+
+#[test]
 fn invalid_or_costly_message_ends_the_connection() {
     // Field 10 is `custom_capabilities`. Each of its elements has two bytes here, and 24 when decoded.
     let costly = [0x52, 2, 0x0a, 0].repeat(500_000);
