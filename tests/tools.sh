@@ -47,6 +47,17 @@ check_clients() {
   need kill "apt-get install procps"
 }
 
+# The supervisor's tests run it as PID 1, and on a small disk of its own. They unpack the system's package of Prometheus.
+check_supervisor() {
+  for tool in unshare nsenter; do need "$tool" "apt-get install util-linux"; done
+  if ! unshare --map-root-user --pid --fork --mount-proc true 2> /dev/null; then
+    lacks namespaces "allow user namespaces; on Ubuntu: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0"
+  fi
+  if ! command -v apt-get > /dev/null && { [ ! -x /usr/bin/prometheus ] || [ ! -x /usr/bin/promtool ]; }; then
+    lacks prometheus "without apt, install prometheus and promtool into /usr/bin"
+  fi
+}
+
 # Tests connect 10,000 agents, and the operator permits 15,000 by default. A process may raise its own soft limit.
 check_open_files() {
   local needed=16384 limit
@@ -91,6 +102,7 @@ check_tests() {
   check_control_plane
   check_compilers
   check_clients
+  check_supervisor
   check_open_files
 }
 

@@ -8,6 +8,9 @@ runs:
     run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
   - uses: actions/setup-go@44694675825211faa026b3c33043df3e48a5fa00 # v6.0.0
     with: {go-version: "1.26", cache: false}
+  - name: Allow the user namespaces that the supervisor's tests need
+    shell: bash
+    run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
   - shell: bash
     run: make test
   # Ubuntu has Chromium only as a snap. Playwright has a plain build for both kinds of processor.
