@@ -16,6 +16,8 @@ export PATH := $(PROGRAMS):$(subst $(PROGRAMS):,,$(PATH))
 # The soft limit is often 1,024, and tests that run at the same time share it.
 RAISE_FILE_LIMIT := ulimit -Sn hard
 SIMULATION := cargo test --locked --profile simulation --test simulation
+# What the tests of the supervisor need from tests/e2e/clients.sh.
+SUPERVISOR_PEERS := relay killer collector prometheus
 
 .PHONY: help
 help: ## List the targets
@@ -35,6 +37,7 @@ test: tools fmt ## Run all checks and tests that need no root and no system pack
 	@$(call stage,Unit tests,$(SIDE_BY_SIDE) unit $(BESIDE_UNIT_TESTS))
 	@$(call stage,The simulation,simulation)
 	@$(call stage,Tests with a real API server,integration)
+	@$(call stage,The supervisor against opamp-go,supervisor)
 	@$(call stage,Tests with real agents,e2e)
 	@echo '== make test has passed'
 
@@ -76,6 +79,7 @@ programs: ## Fetch or build all programs that the tests run, into ~/.cache/opamp
 	@tests/programs.sh helm actionlint kubernetes promtool
 	@tests/controlplane/certmanager.sh > /dev/null
 	@tests/e2e/clients.sh > /dev/null
+	@tests/e2e/clients.sh $(SUPERVISOR_PEERS) > /dev/null
 
 .PHONY: build
 build: ## Build the operator without optimisation
@@ -188,6 +192,12 @@ doc: ## Build the documentation of the code; a warning is an error
 .PHONY: agents
 agents: ## Vet and test the Go agents against opamp-go's own server
 	cd tests/e2e/agents && go vet ./... && go test -timeout 2m ./...
+
+# The tests mostly wait, so more of them run than there are cores. Their addresses must not go to a proxy.
+.PHONY: supervisor
+supervisor: ## Test the supervisor and the client library against opamp-go's server, with real agents (TEST=name: only these tests)
+	peers=$$(tests/e2e/clients.sh $(SUPERVISOR_PEERS)) && eval "$$peers" && \
+	  NO_PROXY=127.0.0.0/8 cargo test --locked --workspace --test opamp_go -- --test-threads 8 $(TEST)
 
 .PHONY: controlplane
 controlplane: ## Fetch or build etcd, kube-apiserver and kube-controller-manager if they are missing
