@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Writes the chart archive and install.yaml of a release. Both name the published image.
+# Writes the chart archive, install.yaml and quickstart.yaml of a release. All name the published image.
 #   package.sh REPOSITORY@DIGEST PROJECT_URL FOLDER
 set -euo pipefail
 image=$1 project=$2 folder=$3
@@ -13,3 +13,4 @@ sed -i -e "s|repository: .*|repository: ${image%@*}|" -e "s|digest: .*|digest: $
   -e "s|runbookUrl: |&$project/blob/v$version/|" "$copy/values.yaml"
 helm package "$copy" --destination "$folder"
 sed "s|image: localhost/.*|image: $image|" "$here/../config/default/install.yaml" > "$folder/install.yaml"
+sed "s|image: localhost/.*|image: $image|" "$here/../config/quickstart.yaml" > "$folder/quickstart.yaml"

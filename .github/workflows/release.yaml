@@ -33,11 +33,12 @@ jobs:
         sudo apt-get update
         sudo apt-get install -y buildah
         cargo install --locked cargo-auditable --version 0.7.7
-    - name: Build binary and image twice, and compare them
+    - name: Build binaries and image twice, and compare them
       run: make reproducible CARGO='cargo auditable'
     - name: Collect the files
       run: |
         install -D dist/opamp-operator out/release/opamp-operator-linux-${{ matrix.arch }}
+        install dist/opamp-supervisor out/release/opamp-supervisor-linux-${{ matrix.arch }}
         cp dist/image.tar out/image-${{ matrix.arch }}.tar
     - uses: anchore/sbom-action@f8bdd1d8ac5e901a77a92f111440fdb1b593736b # v0.20.6
       with:
@@ -66,10 +67,14 @@ jobs:
       with: {name: "operator-${{ matrix.arch }}", path: "${{ runner.temp }}/built"}
     - name: Use these files instead of building them
       run: |
-        binary=$RUNNER_TEMP/built/release/opamp-operator-linux-${{ matrix.arch }}
-        chmod +x "$binary"
-        echo "OPAMP_OPERATOR_BIN=$binary" >> "$GITHUB_ENV"
-        echo "OPAMP_IMAGE=$RUNNER_TEMP/built/image-${{ matrix.arch }}.tar" >> "$GITHUB_ENV"
+        operator=$RUNNER_TEMP/built/release/opamp-operator-linux-${{ matrix.arch }}
+        supervisor=$RUNNER_TEMP/built/release/opamp-supervisor-linux-${{ matrix.arch }}
+        chmod +x "$operator" "$supervisor"
+        {
+          echo "OPAMP_OPERATOR_BIN=$operator"
+          echo "OPAMP_SUPERVISOR_BIN=$supervisor"
+          echo "OPAMP_IMAGE=$RUNNER_TEMP/built/image-${{ matrix.arch }}.tar"
+        } >> "$GITHUB_ENV"
     - uses: ./.github/actions/test
 
   # The tests replace the first stages of the Dockerfile. Users run them.
@@ -79,6 +84,7 @@ jobs:
     - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
       with: {persist-credentials: false}
     - run: docker build -t opamp-operator . && docker run --rm opamp-operator version
+    - run: docker run --rm --entrypoint /opamp-supervisor opamp-operator --help
 
   # The plugin handles signals, so it compiles only for Unix.
   plugin:
@@ -148,7 +154,7 @@ jobs:
         GH_TOKEN: ${{ github.token }}
       run: |
         ../../config/krew/manifest.sh "$GITHUB_REF_NAME" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" . > opamp.yaml
-        cp ../../LICENSE .
+        cp ../../LICENSE ../../config/systemd/opamp-supervisor.service .
         cp ../../licenses/glibc.txt LICENSE-glibc.txt
         sha256sum -- * > SHA256SUMS
         cosign sign-blob --yes --bundle SHA256SUMS.bundle SHA256SUMS
