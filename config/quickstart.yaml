@@ -26,7 +26,7 @@ spec:
             receivers: [otlp, hostmetrics]
             exporters: [debug]
 ---
-# Each collector gets a certificate, because the supervisor reads its ServiceAccount token only once, and it expires.
+# All collectors share one ServiceAccount. With a certificate, each has its own identity, which you can revoke.
 apiVersion: opamp.dev/v1alpha1
 kind: ConnectionSettings
 metadata: {name: edge, namespace: telemetry}
@@ -65,19 +65,21 @@ data:
   supervisor.yaml: |
     server:
       endpoint: wss://opamp-operator.opamp-system.svc:4320/v1/opamp
-      headers: {Authorization: "Bearer ${file:/etc/opamp/token}"}
+      token_file: /etc/opamp/token
       tls: {ca_file: /etc/opamp/ca.crt}
     capabilities:
       accepts_remote_config: true
-      reports_remote_config: true    # from supervisor 0.161 on, leave this line out
-      reports_available_components: true
+      accepts_restart_command: true
       accepts_opamp_connection_settings: true
+      reports_available_components: true
+      reports_remote_config: true    # only for the official supervisor before 0.161
     agent:
       executable: /otelcol-contrib
-      validate_config: true          # the supervisor refuses an invalid configuration, and the collector keeps running
-      passthrough_logs: true         # kubectl logs also shows the collector's log
-      config_apply_timeout: 20s      # with the default of 5s, a collector that starts slowly fails a good change
-      bootstrap_timeout: 30s         # the default of 3s is too short for a busy node
+      # Only for the official supervisor. docs/clients.md explains them.
+      validate_config: true
+      passthrough_logs: true
+      config_apply_timeout: 20s
+      bootstrap_timeout: 30s
     storage:
       directory: /var/lib/opamp
 ---
@@ -85,7 +87,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: collector, namespace: telemetry}
 spec:
-  minReadySeconds: 25    # the supervisor reports success after config_apply_timeout
+  minReadySeconds: 5    # the supervisor reports success when the collector has run for 3 s
   selector:
     matchLabels: {app.kubernetes.io/name: collector}
   template:
@@ -100,18 +102,18 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
-      # No official image contains both programs, so this container copies the supervisor for the next one.
+      # The operator's image contains the supervisor. This container copies it, so that the collector's image needs no change.
       initContainers:
       - name: copy-supervisor
-        image: docker.io/otel/opentelemetry-collector-opampsupervisor:0.149.0
-        command: [cp, /usr/local/bin/opampsupervisor, /supervisor/]
+        image: localhost/opamp-operator:0.1.0
+        command: [/opamp-supervisor, copy-to, /supervisor]
         securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
         volumeMounts:
         - {name: supervisor, mountPath: /supervisor}
       containers:
       - name: collector
         image: docker.io/otel/opentelemetry-collector-contrib:0.149.0
-        command: [/supervisor/opampsupervisor, --config, /etc/opamp/supervisor.yaml]
+        command: [/supervisor/opamp-supervisor, --config, /etc/opamp/supervisor.yaml]
         securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
         resources:
           requests: {cpu: 50m, memory: 128Mi}

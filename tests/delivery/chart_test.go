@@ -111,7 +111,7 @@ func TestValuesInTheDocsAreValid(t *testing.T) {
 func TestVersionsAgree(t *testing.T) {
 	version := captures(`(?m)^version = "(.*)"`, read(t, "Cargo.toml"))[0]
 	prints(t, "grep -E '^(version|appVersion):' "+chart+"/Chart.yaml", "version: "+version+"\nappVersion: "+version)
-	prints(t, "grep -rhoE '/opamp-operator:[0-9.]+' README.md Dockerfile docs | sort -u", "/opamp-operator:"+version)
+	prints(t, "grep -rhoE '/opamp-operator:[0-9.]+' README.md Dockerfile config docs | sort -u", "/opamp-operator:"+version)
 	prints(t, "grep -oE 'rust:[0-9.]+' Dockerfile", "rust:"+captures(`channel = "(.*)"`, read(t, "rust-toolchain.toml"))[0])
 }
 
@@ -127,6 +127,7 @@ func TestReleasedChartNamesThePublishedImage(t *testing.T) {
 		t.Errorf("the runbook is %v", link)
 	}
 	run(t, "grep 'image: "+image+"' "+folder+"/install.yaml")
+	run(t, "grep 'image: "+image+"' "+folder+"/quickstart.yaml")
 }
 
 // The definitions of other projects' kinds, by Go module.

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds image archives with buildah, which needs no container engine.
-#   images.sh operator       dist/image.tar from dist/opamp-operator
+#   images.sh operator       dist/image.tar from the binaries in dist/
 #   images.sh tests FOLDER   the other images of the pod test
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -35,11 +35,12 @@ tests() { # folder
   if [ -z "${KIND:-}" ]; then
     exports=$(tests/e2e/clients.sh collector)
     eval "$exports"
-    install "$OPAMP_TEST_COLLECTOR"/* "$(command -v busybox)" "$work/context"
+    install "$OPAMP_TEST_COLLECTOR"/{opampsupervisor,otelcol-contrib} "$(command -v busybox)" "$work/context"
     stage pause localhost/pause:1
-    stage supervisor "$(grep -o 'docker.io/.*supervisor:.*' config/quickstart.yaml)"
+    stage supervisor "$(grep -o 'docker.io/.*supervisor:[0-9.]*' crates/kubectl-opamp/src/enroll.rs)"
     stage collector "$(grep -o 'docker.io/.*contrib:.*' config/quickstart.yaml)"
   fi
+  buildah pull --quiet docker-archive:dist/image.tar > /dev/null
   build "$folder/supervised-collector.tar" localhost/supervised-collector:1 --pull=missing config/collector
 }
 

@@ -11,6 +11,7 @@ const (
 	agentCount      = 300
 	collector       = "kubectl -n telemetry get agents -l opamp.dev/fleet=edge -o jsonpath="
 	collectorHealth = collector + `'{..conditions[?(@.type=="Healthy")].status}'`
+	official        = "kubectl -n telemetry get agents -l opamp.dev/fleet=official -o jsonpath="
 	collectorLog    = "kubectl -n telemetry logs daemonset/collector"
 	operatorLog     = "kubectl -n opamp-system logs -l app.kubernetes.io/name=opamp-operator --tail=-1"
 )
@@ -34,11 +35,15 @@ func TestLifeCycle(t *testing.T) {
 	step("the port between replicas refuses a pod without their key", replicaPort)
 	step("a token for another audience is refused", wrongAudience)
 	step("other namespaces are not managed", otherNamespaces)
+	// It waits half a minute for its certificate, so it starts some steps before its test.
+	step("the plugin starts a collector under the official supervisor", startOfficialSupervisor)
 	step("the collector gets a certificate", collectorIsServed)
 	step("it stays healthy with the certificate", func(t *testing.T) { waitFor(t, collectorHealth, "^True$") })
-	step("it keeps its Agent when its container restarts", restartContainer)
+	step("it keeps its Agent and its certificate when its container restarts", restartContainer)
+	step("the plugin restarts it", restartCollector)
 	step("the commands of the docs change, break and repair its configuration", changeBreakUndo)
 	step("helm --wait refuses broken edits", helmRefusesBrokenEdits)
+	step("the official supervisor keeps its Agent when its container restarts", restartOfficialSupervisor)
 	step("alerts and dashboard match /metrics", queriesMatchTheMetrics)
 
 	identity := collector + "'{.items[*].metadata.uid}'; kubectl -n telemetry get pods -l app.kubernetes.io/name=collector" +
@@ -156,17 +161,56 @@ func collectorIsServed(t *testing.T) {
 		"^("+strings.Join(replicas(t), "|")+") certificate:telemetry/edge/")
 }
 
-// The supervisor keeps its instance UID in a volume, but its certificate only in memory.
+func startOfficialSupervisor(t *testing.T) {
+	run(t, "kubectl create -f "+testdata+"official.yaml")
+	run(t, "kubectl opamp enroll official -n telemetry -o daemonset --supervisor official | kubectl create -f -")
+}
+
+// stopContainer sends SIGTERM to the supervisor of an agent. Only the image of the official supervisor has `kill`.
+func stopContainer(t *testing.T, agent string) (pod string) {
+	pod = run(t, agent+"'{..connection.pod.name}'")
+	image := run(t, "kubectl -n telemetry get daemonset official-collector -o jsonpath='{..initContainers[0].image}'")
+	run(t, "kubectl -n telemetry debug "+pod+" --target=collector --profile=restricted --image="+image+" -- kill 1")
+	return pod
+}
+
+// waitForNewStart waits until the collector is healthy, and has another start time than this one.
+func waitForNewStart(t *testing.T, previous string) {
+	waitFor(t, collector+`'{..conditions[?(@.type=="Healthy")].status} {..health.startedAt}' | grep -vF `+previous, `^True \S+$`)
+}
+
 func restartContainer(t *testing.T) {
-	name := collector + "'{.items[*].metadata.name}'"
+	identity := collector + "'{.items[*].metadata.name} {..certificate.serial}'"
+	before, started := run(t, identity), run(t, collector+"'{..health.startedAt}'")
+	pod := stopContainer(t, collector)
+	waitFor(t, "kubectl -n telemetry get pod "+pod+" -o jsonpath='{.status.containerStatuses[0].lastState.terminated.exitCode}'", "^0$")
+	waitForNewStart(t, started)
+	collectorIsServed(t)
+	prints(t, identity, before)
+	// The operator logs this reason if a pod returns with its token.
+	prints(t, operatorLog+` | grep -c 'reason="SamePod"' || true`, "0")
+}
+
+func restartCollector(t *testing.T) {
+	started := run(t, collector+"'{..health.startedAt}'")
+	run(t, "kubectl opamp restart -n telemetry "+run(t, collector+"'{.items[0].metadata.name}'"))
+	waitForNewStart(t, started)
+}
+
+// The official supervisor keeps its instance UID in a volume, but its certificate only in memory.
+func restartOfficialSupervisor(t *testing.T) {
+	const state = official + `'{..conditions[?(@.type=="ConfigApplied")].status} {..connection.identity}'`
+	const name = official + "'{.items[*].metadata.name}'"
+	waitFor(t, state, "^True certificate:telemetry/official/")
+	waitFor(t, official+"'{..capabilities}'", "AcceptsRestartCommand")
 	before := run(t, name)
-	pod := run(t, collector+"'{..connection.pod.name}'")
-	run(t, "kubectl -n telemetry debug "+pod+" --target=collector --profile=restricted"+
-		" --image=$(grep -o 'docker.io/.*supervisor:.*' config/quickstart.yaml) -- kill 1")
+	stopContainer(t, official)
 	waitFor(t, operatorLog, `reason="SamePod"`)
 	waitFor(t, operatorLog+" --timestamps | sort", `(?s)reason="SamePod".*outcome="granted" method="ClientCertificate"`)
-	collectorIsServed(t)
+	waitFor(t, state, "^True certificate:telemetry/official/")
 	prints(t, name, before)
+	run(t, "kubectl -n telemetry delete daemonset official-collector --cascade=foreground")
+	run(t, "kubectl delete -f "+testdata+"official.yaml")
 }
 
 func deletePod(t *testing.T) {

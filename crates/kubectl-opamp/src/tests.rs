@@ -1,7 +1,7 @@
 //! Tests what the commands print and decide, without a cluster.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use clap::CommandFactory as _;
+use clap::{CommandFactory as _, Parser as _};
 use opamp_operator_api::{
     agent::{Access, Agent},
     agent_fleet::AgentFleet,
@@ -154,15 +154,69 @@ fn diff_shows_that_a_secret_has_changed_but_not_its_content() {
     }
 }
 
+fn enroll_arguments(flags: &str) -> enroll::EnrollArguments {
+    let words = ["kubectl-opamp", "enroll", "edge"].into_iter().chain(flags.split_whitespace());
+    let PluginCommand::Enroll(arguments) = PluginArguments::parse_from(words).command else { panic!("{flags}") };
+    arguments
+}
+
+fn enrolled_config(flags: &str) -> Value {
+    enroll::supervisor_config(&fleet("Completed"), &enroll_arguments(flags)).unwrap()
+}
+
+fn enrolled_manifests(flags: &str) -> String {
+    json!(enroll::manifests(&fleet("Completed"), &json!({}), &enroll_arguments(flags)).unwrap()).to_string()
+}
+
+#[test]
+fn each_enrolled_supervisor_accepts_restarts_and_gets_only_its_own_keys() {
+    for (flags, present, absent) in [
+        ("", "./state", "token_file reports_remote_config validate_config passthrough_logs _timeout policy"),
+        ("--package-key /a.pub", r#""policy":{"package_keys":["/a.pub"]}"#, "token_file"),
+        ("--executable /bin/otelcol", r#""executable":"/bin/otelcol""#, "otelcol-contrib"),
+        ("-o daemonset", r#""token_file":"/etc/opamp/token""#, "Authorization validate_config"),
+        ("--supervisor official", r#""reports_remote_config":true"#, "token_file /etc/opamp/token"),
+        ("--supervisor official -o daemonset", "Bearer ${file:/etc/opamp/token}", "token_file"),
+    ] {
+        let text = enrolled_config(flags).to_string();
+        assert_contains(&text, &[present, r#""accepts_restart_command":true"#]);
+        absent.split(' ').for_each(|key| assert!(!text.contains(key), "{flags}: {key} is in {text}"));
+    }
+}
+
+#[test]
+fn enroll_refuses_a_flag_without_effect() {
+    for (flags, refused) in [
+        ("--supervisor-image a", "--supervisor-image"),
+        ("-o daemonset --expires-in 1h", "--expires-in"),
+        ("-o daemonset --package-key a.pub", "--package-key"),
+        ("--supervisor official --package-key a.pub", "--package-key"),
+    ] {
+        assert_contains(&enroll_arguments(flags).check().unwrap_err(), &[&format!("remove {refused}")]);
+    }
+}
+
+#[test]
+fn daemon_set_copies_and_runs_the_chosen_supervisor() {
+    let own_image = format!("localhost/opamp-operator:{}", env!("CARGO_PKG_VERSION"));
+    for (flags, image, program) in [
+        ("", own_image.as_str(), "/supervisor/opamp-supervisor"),
+        ("--supervisor-image example.com/a:1", "example.com/a:1", "/supervisor/opamp-supervisor"),
+        ("--supervisor official", "opentelemetry-collector-opampsupervisor:", "/supervisor/opampsupervisor"),
+    ] {
+        assert_contains(&enrolled_manifests(flags), &[image, program]);
+    }
+}
+
 #[test]
 fn enrolled_collector_reports_the_selected_attributes_except_detected_ones() {
     let expected = json!({"identifying_attributes": {"service.name": "otelcol"}, "non_identifying_attributes": {"site": "$${env:A}"}});
-    assert_eq!(enroll::supervisor_config(&fleet("Completed")).unwrap()["agent"]["description"], expected);
+    assert_eq!(enrolled_config("")["agent"]["description"], expected);
 }
 
 #[test]
 fn daemon_set_refers_to_no_object_of_the_quick_start() {
-    let text = json!(enroll::manifests(&fleet("Completed"), &json!({})).unwrap()).to_string();
+    let text = enrolled_manifests("-o daemonset");
     assert_contains(&text, &[r#""serviceAccountName":"edge-collector""#, r#""configMap":{"name":"edge-collector"}"#]);
     for leftover in [r#""telemetry""#, r#""configMap":{"name":"supervisor"}"#, "readinessProbe"] {
         assert!(!text.contains(leftover), "{leftover}");

@@ -9,9 +9,9 @@ use crate::revisions::{
     compile::Compiled, connection_settings::RevisionConnectionSettings, validation::collector_config::MAX_WARNINGS,
 };
 
-const TOKEN_EXPIRES: &str = "agents have only ServiceAccount tokens, and a supervisor cannot reconnect after its first \
-    token expires; set certificate: {source: Issued} in the fleet's ConnectionSettings, and list ClientCertificate in \
-    spec.enrollment.methods";
+const TOKEN_EXPIRES: &str = "agents have only ServiceAccount tokens, and the official supervisor cannot reconnect \
+    after its first token expires; set certificate: {source: Issued} in the fleet's ConnectionSettings, and list \
+    ClientCertificate in spec.enrollment.methods";
 
 const APPROVAL_IS_SHARED: &str = "approval is Manual, but agents share a credential and get no certificates, so \
     anyone with that credential can pose as an approved agent; set certificate: {source: Issued} in the fleet's \
