@@ -104,10 +104,16 @@ impl Client {
         self.0.shared.change(|session, _| session.send_custom_message(message))
     }
 
-    /// Connects with other settings, and returns to the current ones if that fails. The result arrives as
+    /// Connects with other settings, and returns to the current ones if only those work. The result arrives as
     /// [`Event::SettingsTried`]. Store new credentials first: the server may drop the old ones during the trial.
     pub fn try_settings(&self, settings: ServerSettings) {
         self.0.shared.change(|session, now| session.try_settings(settings, now));
+    }
+
+    /// Gives settings that keep failing a way back. Returns `false` if the client is not waiting to use them again.
+    #[must_use]
+    pub fn fall_back_to(&self, way_back: ServerSettings) -> bool {
+        self.0.shared.change(|session, _| session.fall_back_to(way_back))
     }
 
     /// Says goodbye, and waits until the connection is closed, for at most a few seconds.

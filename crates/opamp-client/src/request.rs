@@ -184,8 +184,16 @@ pub(crate) fn failure_of(error: reqwest::Error) -> ConnectionFailure {
             | AlertDescription::DecryptError
             | AlertDescription::UnknownCA),
         ) => ConnectionFailure::Refused(format!("TLS alert {alert:?}")),
-        _ => ConnectionFailure::Broken(describe_error(&error)),
+        _ => ConnectionFailure::Broken(cause_first(&error)),
     }
+}
+
+/// Returns the deepest cause, and the step that it has hit. A server may show only the beginning of the text, and the
+/// outer errors of a request say the same for each cause.
+fn cause_first(error: &reqwest::Error) -> String {
+    let mut texts: Vec<_> = causes(error).map(ToString::to_string).collect();
+    texts.dedup();
+    texts.into_iter().rev().take(2).collect::<Vec<_>>().join("; ")
 }
 
 /// Reads seconds or a date (RFC 9110, section 10.2.3).
@@ -207,6 +215,13 @@ mod tests {
             let headers = [(RETRY_AFTER, HeaderValue::from_static(text))].into_iter().collect();
             assert_eq!(retry_after(&headers, SystemTime::UNIX_EPOCH), expected.map(Duration::from_secs), "{text}");
         }
+    }
+
+    #[tokio::test]
+    async fn failure_of_a_request_begins_with_its_cause() {
+        let client = http_client(&ServerSettings::new("http://127.0.0.1:1")).unwrap().no_proxy().build().unwrap();
+        let failure = send(client.get("http://127.0.0.1:1"), StatusCode::OK).await.unwrap_err().to_string();
+        assert!(failure.starts_with("Connection refused"), "{failure}");
     }
 
     #[test]

@@ -6,16 +6,24 @@ use std::{
     io::{self, Write as _},
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::mpsc,
+    thread,
+    time::Duration,
 };
 
 use clap::Parser as _;
 use opamp_client::describe_error;
+use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::{Layer as _, filter::Targets, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 use crate::{agent::tether, settings::Settings, supervisor};
 
 /// The same code as for a wrong flag. A service manager can tell from it that a restart is useless.
 const WRONG_FILE: u8 = 2;
+
+/// How many lines may wait to be logged.
+const LOG_LINES_LIMIT: usize = 256;
+const LOG_END_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs an OpenTelemetry Collector or another agent, and lets an OpAMP server configure and upgrade it.
 #[derive(clap::Parser)]
@@ -61,8 +69,10 @@ pub fn main() -> ExitCode {
                 Ok(settings) => settings,
                 Err(error) => return fail(WRONG_FILE, &format!("{}: {error}", path.display())),
             };
-            begin_log(&settings);
-            if check { ExitCode::SUCCESS } else { run(settings) }
+            let log = begin_log(&settings);
+            let code = if check { ExitCode::SUCCESS } else { run(settings) };
+            end_log(log);
+            code
         }
     }
 }
@@ -73,14 +83,26 @@ fn fail(code: u8, message: &str) -> ExitCode {
     ExitCode::from(code)
 }
 
-fn begin_log(settings: &Settings) {
-    // A log on a full disk must not end the process, as it would if the layer reported its own errors.
-    let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(false).log_internal_errors(false);
+/// Returns a guard that writes the last lines when it is dropped.
+fn begin_log(settings: &Settings) -> WorkerGuard {
+    // A log that is stuck or full must not stop the supervisor, so a thread writes it, and drops what does not fit.
+    let (writer, guard) = NonBlockingBuilder::default().buffered_lines_limit(LOG_LINES_LIMIT).finish(io::stderr());
+    let layer = tracing_subscriber::fmt::layer().with_writer(writer).with_ansi(false).log_internal_errors(false);
     // Libraries log the content of messages, which contain secrets.
     let ours = Targets::new().with_target("opamp", settings.log_level);
     tracing_subscriber::registry().with(layer.with_filter(ours)).init();
     for key in &settings.ignored_keys {
         tracing::info!("The key {key} has no meaning for this supervisor");
+    }
+    guard
+}
+
+/// The guard prints a complaint if the log is stuck, and would be stuck itself.
+fn end_log(guard: WorkerGuard) {
+    let (is_writing, has_ended) = mpsc::sync_channel::<()>(0);
+    let write = move || drop((guard, is_writing));
+    if thread::Builder::new().spawn(write).is_ok() {
+        let _ = has_ended.recv_timeout(LOG_END_TIMEOUT);
     }
 }
 
@@ -91,7 +113,7 @@ fn run(settings: Settings) -> ExitCode {
         Err(error) => return fail(1, &format!("cannot start: {error}")),
     };
     let result = runtime.block_on(supervisor::run(settings));
-    // An archive may still be unpacking. The next start removes what it leaves.
+    // An archive may still be unpacking. The next offer of packages removes what it leaves.
     runtime.shutdown_background();
     result.map_or_else(|error| fail(1, &describe_error(&error)), |()| ExitCode::SUCCESS)
 }

@@ -1,6 +1,6 @@
 //! Who the agent is: what its executable says about itself, and what the machine and the file add.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use opamp::{
     InstanceUid,
@@ -9,10 +9,11 @@ use opamp::{
 use tokio::time::timeout;
 
 use crate::{
-    agent::{Invocation, Process, Reaper},
+    agent::{Invocation, Process},
     collector::components,
+    host::Host,
     release::InstalledPackage,
-    settings::{AgentKind, AgentSettings, Settings},
+    settings::{AgentKind, AgentSettings},
 };
 
 /// The agent starts only after it has been asked, so a program that does not know the question must not take long.
@@ -20,6 +21,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is known about an executable.
 pub struct Build {
+    pub executable: PathBuf,
     name: String,
     version: Option<String>,
     pub components: Option<AvailableComponents>,
@@ -27,20 +29,18 @@ pub struct Build {
 
 impl Build {
     /// Asks a collector. Another program is not run, because it may not know `--version` and start to work.
-    pub async fn of(
-        executable: &Path,
-        package: Option<&InstalledPackage>,
-        settings: &Settings,
-        reaper: &Reaper,
-    ) -> Self {
+    pub async fn of(package: Option<&InstalledPackage>, host: Host<'_>) -> Self {
+        let Host { settings, reaper, .. } = host;
+        let executable = host.executable(package);
         let name = settings.agent.executable.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let mut build = Self { name, version: package.map(|package| package.version.clone()), components: None };
-        if settings.agent.kind == AgentKind::Generic || !executable.is_file() && executable.components().count() > 1 {
+        let version = package.map(|package| package.version.clone());
+        let mut build = Self { executable: executable.clone(), name, version, components: None };
+        if settings.agent.kind == AgentKind::Generic {
             return build;
         }
         let ask = async |arguments| {
             let invocation =
-                Invocation { program: executable.into(), arguments, environment: &settings.agent.environment };
+                Invocation { program: executable.clone().into(), arguments, environment: &settings.agent.environment };
             let finished = timeout(ANSWER_TIMEOUT, Process::run(&invocation, "the collector", reaper)).await;
             finished.map(|finished| finished.lines).unwrap_or_default()
         };

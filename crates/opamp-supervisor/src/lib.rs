@@ -7,13 +7,20 @@
 //! * [`runner`] tries each new [`release`], and keeps a working one running. It gets the agent's files from
 //!   [`rendition`], which asks [`collector`] and [`policy`], and processes from [`agent`].
 //!
-//! Only [`storage`] knows where files are.
+//! Only [`storage`] knows where files are. These words have one meaning each:
+//!
+//! * A *change* is one offer: a configuration, a package, or destinations.
+//! * A *release* has one of each, and is what the server has contributed to the agent.
+//! * A *rendition* is the files that a release and the local files give.
+//! * A *launch* is an executable and a rendition: what a process of the agent runs.
+//! * A *build* is what an executable says about itself.
 
 mod agent;
 mod collector;
 mod command_line;
 mod connection;
 mod description;
+mod host;
 mod packages;
 mod policy;
 mod release;

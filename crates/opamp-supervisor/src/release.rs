@@ -1,6 +1,8 @@
 //! A release is what runs together: an executable, a configuration and destinations. This module decides which releases
 //! the supervisor keeps, and to which one it returns.
 
+use std::fmt;
+
 use bytes::Bytes;
 use opamp::{
     capabilities::CapabilitySet,
@@ -9,8 +11,12 @@ use opamp::{
 
 use crate::storage::Stored;
 
-/// The current release, the one before it, and the oldest, which is the last one that was proven.
-const KEPT_RELEASES: usize = 3;
+/// The current release, three before it, and the oldest, which is the last one that was proven.
+const KEPT_RELEASES: usize = 5;
+
+/// A release that is not proven is given up when this many runs of the supervisor have not ended in good order. An
+/// agent that uses up the memory of its container takes the supervisor with it.
+const UNFINISHED_RUNS_LIMIT: u32 = 5;
 
 /// What the server has contributed to the agent. The default is what the supervisor's file says.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -26,6 +32,9 @@ pub struct Release {
     /// The files with which it last ran. They serve when the disk has no space for newer ones. Empty without files.
     #[prost(string, tag = "4")]
     pub rendition: String,
+    /// Whether own metrics replace the collector's default reader, because another process has its port.
+    #[prost(bool, tag = "5")]
+    pub omits_default_reader: bool,
 }
 
 /// An offer of packages that is on the disk.
@@ -81,7 +90,31 @@ impl Change {
     }
 }
 
+impl fmt::Display for Change {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let short = |hash: &[u8]| hex::encode(&hash[..hash.len().min(5)]);
+        match self {
+            Self::Config(config) => write!(formatter, "the configuration {}", short(&config.config_hash)),
+            Self::Destinations(offer) => write!(formatter, "the destinations of the settings {}", short(&offer.hash)),
+            Self::Packages(packages) => match &packages.top_level {
+                Some(package) => write!(formatter, "the package {:?} {:?}", package.name, package.version),
+                None => write!(formatter, "the executable of the file"),
+            },
+        }
+    }
+}
+
 impl Release {
+    pub fn has_run(&self) -> bool {
+        !self.rendition.is_empty()
+    }
+
+    /// Returns whether the agent has the same executable and the same files in both.
+    pub fn runs_like(&self, other: &Self) -> bool {
+        let content = |release: &Self| release.package().map(|package| package.content_hash.clone());
+        self.rendition == other.rendition && content(self) == content(other)
+    }
+
     pub fn package(&self) -> Option<&InstalledPackage> {
         self.packages.as_ref()?.top_level.as_ref()
     }
@@ -101,22 +134,30 @@ impl Release {
 
     /// Returns the parts that this release has and the other one lacks.
     pub fn changes_since(&self, other: &Self) -> Vec<Change> {
-        let destinations = self.destinations.clone().filter(|_| self.destinations != other.destinations);
-        let packages = self.packages.clone().filter(|_| self.packages != other.packages);
-        let config = self.config.clone().filter(|_| self.config != other.config);
-        let destinations = destinations.map(|offer| Change::Destinations(Box::new(offer)));
-        [destinations, packages.map(Change::Packages), config.map(Change::Config)].into_iter().flatten().collect()
+        let changes = [
+            self.destinations.clone().map(|offer| Change::Destinations(Box::new(offer))),
+            self.packages.clone().map(Change::Packages),
+            self.config.clone().map(Change::Config),
+        ];
+        changes.into_iter().flatten().filter(|change| other.with(change) != *other).collect()
     }
 
     /// Removes what the owner of the machine no longer accepts.
     fn restrict(&mut self, capabilities: CapabilitySet) {
-        self.config.take_if(|_| !capabilities.has(Capability::AcceptsRemoteConfig));
-        self.packages.take_if(|_| !capabilities.has(Capability::AcceptsPackages));
+        fn keep_if<T>(capabilities: CapabilitySet, needed: Capability, part: &mut Option<T>) {
+            if !capabilities.has(needed) {
+                *part = None;
+            }
+        }
+        keep_if(capabilities, Capability::AcceptsRemoteConfig, &mut self.config);
+        keep_if(capabilities, Capability::AcceptsPackages, &mut self.packages);
         let Some(destinations) = &mut self.destinations else { return };
-        destinations.own_metrics.take_if(|_| !capabilities.has(Capability::ReportsOwnMetrics));
-        destinations.own_traces.take_if(|_| !capabilities.has(Capability::ReportsOwnTraces));
-        destinations.own_logs.take_if(|_| !capabilities.has(Capability::ReportsOwnLogs));
-        destinations.other_connections.retain(|_, _| capabilities.has(Capability::AcceptsOtherConnectionSettings));
+        keep_if(capabilities, Capability::ReportsOwnMetrics, &mut destinations.own_metrics);
+        keep_if(capabilities, Capability::ReportsOwnTraces, &mut destinations.own_traces);
+        keep_if(capabilities, Capability::ReportsOwnLogs, &mut destinations.own_logs);
+        if !capabilities.has(Capability::AcceptsOtherConnectionSettings) {
+            destinations.other_connections.clear();
+        }
     }
 }
 
@@ -159,9 +200,16 @@ fn merge_connection(old: OtherConnectionSettings, new: OtherConnectionSettings) 
 pub struct Releases {
     #[prost(message, required, tag = "1")]
     current: Release,
-    /// Oldest first. Each of them has run. Empty if the current release is proven.
+    /// Oldest first. Each of them has run.
     #[prost(message, repeated, tag = "2")]
     earlier: Vec<Release>,
+    /// How many runs of the supervisor have begun with the current release since one has ended in good order.
+    #[prost(uint32, tag = "3")]
+    unfinished_runs: u32,
+    /// The releases from which the supervisor has returned, newest first. The cause may have been the machine, so they
+    /// get another turn if the earlier ones fail too.
+    #[prost(message, repeated, tag = "4")]
+    later: Vec<Release>,
 }
 
 impl Stored for Releases {
@@ -174,22 +222,41 @@ impl Releases {
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Release> {
-        self.earlier.iter().chain([&self.current])
+        self.earlier.iter().chain([&self.current]).chain(&self.later)
     }
 
-    /// Returns the releases after a new one has started.
+    /// Returns the releases after a new one has started. Those that the server has left behind get no other turn.
     pub fn with(&self, release: Release) -> Self {
         let mut earlier = self.earlier.clone();
-        let has_run = !self.current.rendition.is_empty();
-        let content = |release: &Release| release.package().map(|package| package.content_hash.clone());
-        let runs_the_same = release.rendition == self.current.rendition && content(&release) == content(&self.current);
-        if has_run && !runs_the_same {
+        if self.current.has_run() && !release.runs_like(&self.current) {
             earlier.push(self.current.clone());
         }
         if earlier.len() >= KEPT_RELEASES {
             earlier.remove(1);
         }
-        Self { current: release, earlier }
+        Self { current: release, earlier, unfinished_runs: 0, later: Vec::new() }
+    }
+
+    pub fn is_proven(&self) -> bool {
+        self.earlier.is_empty() && self.later.is_empty()
+    }
+
+    /// Counts a start of the supervisor. Returns whether that has changed anything.
+    pub fn begin_run(&mut self) -> bool {
+        if self.is_proven() {
+            return false;
+        }
+        // The cause is not known, so the server is not told of a failure. It can offer the release again.
+        if self.unfinished_runs >= UNFINISHED_RUNS_LIMIT {
+            self.revert();
+        }
+        self.unfinished_runs += 1;
+        true
+    }
+
+    /// Notes that the supervisor stops in good order. Returns whether that has changed anything.
+    pub fn end_run(&mut self) -> bool {
+        std::mem::take(&mut self.unfinished_runs) > 0
     }
 
     /// Notes the files with which the current release runs now. Returns whether they are others than before.
@@ -197,25 +264,46 @@ impl Releases {
         std::mem::replace(&mut self.current.rendition, id.into()) != id
     }
 
-    /// Forgets the earlier releases. Returns whether there were any.
+    /// Forgets all releases but the current one. Returns whether there were any.
     pub fn prove(&mut self) -> bool {
-        !std::mem::take(&mut self.earlier).is_empty()
+        let was_proven = self.is_proven();
+        self.earlier.clear();
+        self.later.clear();
+        !was_proven
     }
 
-    /// Returns to the release before the current one, and returns the one that is given up.
+    /// Returns to the release before the current one; from the oldest, it goes to the newest. Returns the one that it
+    /// leaves, or `None` if there is no other.
     pub fn revert(&mut self) -> Option<Release> {
-        let previous = self.earlier.pop()?;
-        Some(std::mem::replace(&mut self.current, previous))
+        if self.is_proven() {
+            return None;
+        }
+        let left = self.current.clone();
+        self.later.push(left.clone());
+        if self.earlier.is_empty() {
+            self.earlier = self.later.drain(..).rev().collect();
+        }
+        self.current = self.earlier.pop()?;
+        self.unfinished_runs = 0;
+        Some(left)
     }
 
-    /// Gives up a release that cannot even be started, also if only the supervisor's file is left.
-    pub fn discard(&mut self) -> Release {
-        std::mem::replace(&mut self.current, self.earlier.pop().unwrap_or_default())
+    /// Gives up a release that has no files. Without an earlier one, only the part that may be the cause goes.
+    pub fn discard(&mut self) -> Option<Release> {
+        if let Some(previous) = self.earlier.pop() {
+            return Some(std::mem::replace(&mut self.current, previous));
+        }
+        let given_up = self.current.clone();
+        if self.current.config.take().is_none() {
+            self.current.destinations.take()?;
+        }
+        self.current.rendition.clear();
+        Some(given_up)
     }
 
-    /// Removes what the file no longer accepts, and packages that are not on the disk. The server offers those again.
+    /// Removes what the file no longer accepts, and packages that are lost or damaged. The server offers those again.
     pub fn restrict(&mut self, capabilities: CapabilitySet, is_on_disk: impl Fn(&InstalledPackage) -> bool) {
-        for release in self.earlier.iter_mut().chain([&mut self.current]) {
+        for release in self.earlier.iter_mut().chain([&mut self.current]).chain(&mut self.later) {
             let stored = release.clone();
             release.restrict(capabilities);
             if *release != stored {
@@ -242,12 +330,13 @@ mod tests {
     }
 
     fn way_back(mut releases: Releases) -> Vec<String> {
-        std::iter::from_fn(|| releases.revert().map(|_| releases.current.rendition.clone())).collect()
+        let steps = releases.earlier.len();
+        std::iter::from_fn(|| releases.revert().map(|_| releases.current.rendition.clone())).take(steps).collect()
     }
 
     #[test]
     fn quick_changes_never_displace_the_proven_release() {
-        assert_eq!(way_back(after(&["proven", "b", "c", "d", "e"])), ["d", "proven"]);
+        assert_eq!(way_back(after(&["proven", "b", "c", "d", "e", "f", "g"])), ["f", "e", "d", "proven"]);
     }
 
     #[test]
@@ -260,6 +349,20 @@ mod tests {
         let mut releases = after(&["a", "b"]);
         assert!(releases.prove());
         assert_eq!(way_back(releases.with(release("b", "comment"))), [""; 0]);
+    }
+
+    #[test]
+    fn new_release_that_keeps_killing_the_supervisor_is_given_up() {
+        let mut releases = after(&["a", "b"]);
+        let mut run = |is_killed: bool| {
+            releases.begin_run();
+            if !is_killed {
+                releases.end_run();
+            }
+            releases.current.rendition.clone()
+        };
+        let runs = [true, true, true, true, false, true, true, true, true, true, true].map(&mut run).concat();
+        assert_eq!(runs, "bbbbbbbbbba");
     }
 
     #[test]

@@ -137,18 +137,19 @@ fn render_collector(
 ) -> Result<Rendition, RenderError> {
     let variable = |name: &str| settings.agent.variable(name);
     let machine = Machine { variable: &variable, storage: &settings.storage };
-    let mut config = merge_sources(remote, settings, &machine)?;
-    let body = serde_saphyr::to_string(&config).unwrap_or_else(|_| config.to_string()).into();
+    let Merged { written, confined: mut config } = merge_sources(remote, settings, &machine)?;
+    let body = serde_saphyr::to_string(&written).unwrap_or_else(|_| written.to_string()).into();
+    drop(written);
     let effective = AgentConfigFile { body, content_type: "text/yaml".into(), role: String::new() };
 
     let hidden_levels = logs::reveal(&mut config, variable)?;
     let destinations = release.destinations.clone().unwrap_or_default();
     for (name, connection) in &destinations.other_connections {
-        let offered = destinations::exporter_settings(connection)?;
-        settings.policy.check_values(&json!({"exporters": {name: offered}}), &machine)?;
+        let mut offered = json!({"exporters": {name: destinations::exporter_settings(connection)?}});
+        settings.policy.confine_values(&mut offered, &machine)?;
         // A configuration that has this exporter may come later.
         if let Some(exporter) = config.get_mut("exporters").and_then(|exporters| exporters.get_mut(name)) {
-            yaml::merge(exporter, offered);
+            yaml::merge(exporter, offered["exporters"][name].take());
         }
     }
 
@@ -156,7 +157,8 @@ fn render_collector(
     let files_in = |directory: &Path| -> Result<_, RenderError> {
         let (mut config, mut files) = (config.clone(), BTreeMap::new());
         let mut side_files = SideFiles { directory, files: &mut files };
-        destinations::add_own_telemetry(&mut config, &destinations, identity, &mut side_files)?;
+        let readers = if release.omits_default_reader { Vec::new() } else { vec![destinations::default_reader()] };
+        destinations::add_own_telemetry(&mut config, &destinations, readers, identity, &mut side_files)?;
         files.insert(settings.agent.config_name.clone(), yaml::write_unambiguously(&config).into());
         Ok(files)
     };
@@ -166,30 +168,46 @@ fn render_collector(
     Ok(Rendition { id, files, effective, hidden_levels })
 }
 
+/// A collector's local and remote files in one.
+struct Merged {
+    /// With all references, which is what the server may see.
+    written: Value,
+    /// As the policy has left it.
+    confined: Value,
+}
+
 fn merge_sources(
     remote: &BTreeMap<String, AgentConfigFile>,
     settings: &Settings,
     machine: &Machine<'_>,
-) -> Result<Value, RenderError> {
+) -> Result<Merged, RenderError> {
+    let mut merged = Merged { written: json!({}), confined: json!({}) };
+    let mut add = |written, confined| {
+        collector::merge_file(&mut merged.written, written);
+        collector::merge_file(&mut merged.confined, confined);
+    };
     let mut weight = 0;
-    let mut config = json!({});
     for source in &settings.agent.sources {
-        match source {
-            ConfigSource::Local(content) => collector::merge_file(&mut config, parse("local", content.as_bytes())?),
-            ConfigSource::Remote => {
-                for (name, file) in remote {
-                    let document = parse(name, &file.body)?;
-                    weight += yaml::weight(&document);
-                    if weight > COLLECTOR_WEIGHT_LIMIT {
-                        return Err(RenderError::TooHeavy);
-                    }
-                    settings.policy.check(&document, machine)?;
-                    collector::merge_file(&mut config, document);
-                }
+        if let ConfigSource::Local(content) = source {
+            let document = parse("local", content.as_bytes())?;
+            add(document.clone(), document);
+            continue;
+        }
+        let locals = settings.agent.local_configs().map(|content| parse("local", content.as_bytes()));
+        let locals = locals.collect::<Result<Vec<_>, _>>()?;
+        for (name, file) in remote {
+            let written = parse(name, &file.body)?;
+            let mut confined = written.clone();
+            settings.policy.confine(&mut confined, machine)?;
+            locals.iter().try_for_each(|local| settings.policy.check_overlap(&written, local))?;
+            weight += yaml::weight(&written).max(yaml::weight(&confined));
+            if weight > COLLECTOR_WEIGHT_LIMIT {
+                return Err(RenderError::TooHeavy);
             }
+            add(written, confined);
         }
     }
-    Ok(config)
+    Ok(merged)
 }
 
 fn parse(name: &str, body: &[u8]) -> Result<Value, RenderError> {
@@ -257,6 +275,12 @@ mod tests {
         let files: Vec<_> = names.iter().map(|name| (name.as_str(), &*file)).collect();
         assert!(render_with("", &release(&files[..1])).is_ok());
         assert_eq!(render_with("", &release(&files)).err(), Some(RenderError::TooHeavy.to_string()));
+    }
+
+    #[test]
+    fn deep_text_with_many_lines_cannot_blow_up_the_effective_configuration() {
+        let file = format!("{}\"{}\"{}", "{a: ".repeat(55), "a\\n".repeat(600_000), "}".repeat(55)).leak();
+        assert_eq!(render_with("", &release(&[("a", file)])).err(), Some(RenderError::TooHeavy.to_string()));
     }
 
     #[test]

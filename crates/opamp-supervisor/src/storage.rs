@@ -31,6 +31,17 @@ pub struct Storage {
     _lock: File,
 }
 
+/// Where a package is, and where it is on its way there.
+#[derive(Clone)]
+pub struct PackagePlaces {
+    pub directory: PathBuf,
+    /// The hash of the executable in the directory.
+    pub checksum: PathBuf,
+    pub download: PathBuf,
+    /// The same for all packages.
+    pub unpacking: PathBuf,
+}
+
 /// Why the directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -126,13 +137,15 @@ impl Storage {
         remove_entries(&self.root.join(RENDITIONS), |name| ids.contains(&name));
     }
 
-    /// Returns the directory of all packages. The names in it begin with the hash of a package's file.
-    pub fn packages(&self) -> PathBuf {
-        self.root.join(PACKAGES)
+    /// Returns the places of the package whose file has this hash.
+    pub fn package(&self, hash: &str) -> PackagePlaces {
+        let directory = self.root.join(PACKAGES).join(hash);
+        let (download, unpacking) = (directory.with_extension("download"), directory.with_file_name("unpacking"));
+        PackagePlaces { checksum: directory.with_extension("sha256"), directory, download, unpacking }
     }
 
     pub fn keep_packages(&self, hashes: &[&str]) {
-        remove_entries(&self.packages(), |name| hashes.iter().any(|hash| name.starts_with(hash)));
+        remove_entries(&self.root.join(PACKAGES), |name| hashes.iter().any(|hash| name.starts_with(hash)));
     }
 }
 
@@ -158,7 +171,7 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
+pub fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
     // A file that is left over could have another mode.
     remove(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;

@@ -3,7 +3,10 @@
 use std::{convert::Infallible, io};
 
 use futures::FutureExt as _;
-use opamp::{InstanceUid, messages::AgentCapabilities as Capability};
+use opamp::{
+    InstanceUid,
+    messages::{AgentCapabilities as Capability, AgentRemoteConfig},
+};
 use opamp_client::{AgentStatus, Client, Event, Outcome};
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -14,9 +17,10 @@ use crate::{
     agent::Reaper,
     connection::{Connection, Credentials},
     description::Build,
-    packages::Installer,
+    host::Host,
+    packages::{self, Installer},
     release::{Change, ChangeKind, Releases},
-    runner::{Host, Runner, Verdict},
+    runner::{Runner, Verdict},
     settings::Settings,
     storage::{OpenError, Storage},
 };
@@ -44,7 +48,7 @@ pub async fn run(settings: Settings) -> Result<(), StartError> {
         never = supervisor.work() => match never {},
         () = is_told_to_stop() => tracing::info!("Stopping"),
     }
-    tokio::join!(supervisor.client.disconnect(), supervisor.runner.stop());
+    tokio::join!(supervisor.client.disconnect(), supervisor.runner.end());
     Ok(())
 }
 
@@ -54,11 +58,13 @@ struct Supervisor<'a> {
     connection: Connection<'a>,
     installer: Installer<'a>,
     runner: Runner<'a>,
+    /// A configuration that came together with a package, and waits for its download.
+    held_config: Option<AgentRemoteConfig>,
 }
 
 impl<'a> Supervisor<'a> {
     async fn start(host: Host<'a>) -> Self {
-        let Host { settings, storage, reaper } = host;
+        let Host { settings, storage, .. } = host;
         if settings.capabilities.has(Capability::AcceptsRemoteConfig) && settings.policy.allows_everything() {
             tracing::info!("The file has no policy, so the server can make the agent read whatever its user can read");
         }
@@ -68,43 +74,47 @@ impl<'a> Supervisor<'a> {
             uid
         });
         let mut releases: Releases = storage.read();
-        releases.restrict(settings.capabilities, |package| host.executable(Some(package)).is_file());
-        let package = releases.current().package();
-        let build = Build::of(&host.executable(package), package, settings, reaper).await;
+        releases.restrict(settings.capabilities, |package| packages::is_intact(package, storage));
+        if releases.begin_run()
+            && let Err(error) = storage.write(&releases)
+        {
+            tracing::warn!("Cannot store the releases: {error}");
+        }
+        let build = Build::of(releases.current().package(), host).await;
 
         let mut credentials: Credentials = storage.read();
         if !settings.capabilities.has(Capability::AcceptsOpAmpConnectionSettings) {
             credentials.forget_offers();
         }
         // The client sends nothing until this task waits again, so its first message has all that follows.
-        let client = Client::start(uid, AgentStatus::default(), credentials.first_choice(&settings.server));
+        let client = Client::start(uid, AgentStatus::default(), credentials.accepted_settings(&settings.server));
         if let Some(config) = &releases.current().config {
             client.report_remote_config(&config.config_hash, &Outcome::Applied);
         }
-        if releases.current().destinations.as_ref().is_some_and(|destinations| destinations.hash == credentials.hash) {
-            client.report_connection_settings(&credentials.hash, &Outcome::Applied);
-        }
         Self {
             host,
-            connection: Connection::new(host, client.clone(), credentials),
+            connection: Connection::new(host, client.clone(), credentials, releases.current()),
             installer: Installer::new(host, client.clone(), &releases),
             runner: Runner::new(host, client.clone(), releases, build),
             client,
+            held_config: None,
         }
     }
 
     async fn work(&mut self) -> Infallible {
         loop {
-            // The runner must see all offers of a message, so that it tries them in the right order.
-            while let Some(event) = self.client.next_event().now_or_never() {
-                self.receive(event);
+            if !self.installer.is_fetching()
+                && let Some(config) = self.held_config.take()
+            {
+                self.runner.offer(Change::Config(config));
             }
             let connection_is_due = self.connection.advance();
             self.runner.advance().await;
             self.report_verdicts();
             tokio::select! {
-                event = self.client.next_event() => self.receive(event),
+                event = self.client.next_event() => self.receive_all(event),
                 event = self.runner.next_event() => {
+                    let Some(event) = event else { continue };
                     self.runner.handle(event).await;
                     self.report_verdicts();
                 }
@@ -115,6 +125,24 @@ impl<'a> Supervisor<'a> {
                 }
                 () = sleep_until(connection_is_due) => {}
             }
+        }
+    }
+
+    /// Takes all events that wait, so that the offers of one message are tried in the right order.
+    fn receive_all(&mut self, first: Event) {
+        let mut has_packages = false;
+        let mut next = Some(first);
+        while let Some(event) = next {
+            has_packages |= matches!(event, Event::Packages(_));
+            match event {
+                // A configuration that comes later does not wait: it may be a rollback.
+                Event::RemoteConfig(config) if has_packages => {
+                    self.runner.withdraw(ChangeKind::Config);
+                    self.held_config = Some(config);
+                }
+                other => self.receive(other),
+            }
+            next = self.client.next_event().now_or_never();
         }
     }
 
@@ -138,7 +166,10 @@ impl<'a> Supervisor<'a> {
                 Some(packages) => self.runner.offer(Change::Packages(packages)),
                 None => self.runner.withdraw(ChangeKind::Packages),
             },
-            Event::RemoteConfig(config) => self.runner.offer(Change::Config(config)),
+            Event::RemoteConfig(config) => {
+                self.held_config = None;
+                self.runner.offer(Change::Config(config));
+            }
             Event::Restart => self.runner.restart(),
             Event::ServerError(words) => tracing::warn!("The server reports an error: {}", words.escape_debug()),
             // The supervisor announces no custom capability.
@@ -148,6 +179,10 @@ impl<'a> Supervisor<'a> {
 
     fn report_verdicts(&mut self) {
         for Verdict { change, outcome } in self.runner.take_verdicts() {
+            match &outcome {
+                Outcome::Applied => tracing::info!("Applied {change}"),
+                Outcome::Failed(reason) => tracing::error!("Cannot apply {change}: {reason}"),
+            }
             match change {
                 Change::Config(config) => self.client.report_remote_config(&config.config_hash, &outcome),
                 Change::Destinations(offer) => self.connection.finish_destinations(&offer.hash, outcome),

@@ -36,10 +36,11 @@ pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
         .map_err(|error| YamlError(error.render_with_formatter(&serde_saphyr::UserMessageFormatter)))
 }
 
-/// Returns a measure for the memory of a document: its texts, and 100 bytes for each value.
+/// Returns a measure for the memory of a document, and for its length as YAML: its texts, and 100 bytes for each value
+/// and for the indentation of each line of a text.
 pub fn weight(value: &Value) -> usize {
     let content = match value {
-        Value::String(text) => text.len(),
+        Value::String(text) => text.len() + 100 * text.matches('\n').count(),
         Value::Array(items) => items.iter().map(weight).sum(),
         Value::Object(map) => map.iter().map(|(key, child)| key.len() + weight(child)).sum(),
         Value::Null | Value::Bool(_) | Value::Number(_) => 0,

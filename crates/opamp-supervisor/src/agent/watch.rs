@@ -13,9 +13,6 @@ use tokio::{
 use super::{process::ProcessView, words};
 use crate::settings::Readiness;
 
-/// After this time without readiness, the agent is not just restarting.
-const SLOW_AFTER: Duration = Duration::from_secs(10);
-
 /// After this time, a failure is hardly the fault of the release.
 const PROVEN_AFTER: Duration = Duration::from_secs(10 * 60);
 
@@ -29,7 +26,7 @@ const PROBE_FAILURES: u32 = 3;
 pub enum AgentEvent {
     /// It is ready, and has kept running.
     Ready,
-    /// It runs, but is not ready, for this reason. It may still become ready.
+    /// It was ready, but its probe now fails for this reason. It may become ready again.
     NotReady(String),
     /// It has run long enough to be trusted.
     Proven,
@@ -129,18 +126,8 @@ async fn follow_readiness(
         Err(reason) => return reason,
     };
     let mut missing = String::new();
-    let evidence =
-        timeout(readiness.start_timeout, gather_evidence(&mut process, readiness, seen, probe.as_ref(), &mut missing));
-    let say_slow = async {
-        sleep(SLOW_AFTER).await;
-        send(sender, AgentEvent::NotReady("the agent is still starting".into())).await;
-        pending().await
-    };
-    let evidence = tokio::select! {
-        evidence = evidence => evidence,
-        never = say_slow => never,
-    };
-    if evidence.is_err() {
+    let evidence = gather_evidence(&mut process, readiness, seen, probe.as_ref(), &mut missing);
+    if timeout(readiness.start_timeout, evidence).await.is_err() {
         return format!(
             "{missing}, so the agent was not ready within agent.start_timeout ({:?})",
             readiness.start_timeout

@@ -41,16 +41,24 @@ impl SideFiles<'_> {
 }
 
 /// Adds a reader or a processor for each signal that has a destination. Those of the configuration stay.
+/// `default_readers` count as those of a configuration that lists none.
 pub fn add_own_telemetry(
     config: &mut Value,
     offer: &ConnectionSettingsOffers,
+    default_readers: Vec<Value>,
     identity: &BTreeMap<String, String>,
     side_files: &mut SideFiles<'_>,
 ) -> Result<(), DestinationError> {
     if let Some(settings) = &offer.own_metrics {
         let exporter = own_exporter("metrics", settings, side_files)?;
         let reader = json!({"periodic": {"timeout": EXPORT_TIMEOUT, "exporter": exporter}});
-        list_at(config, "service.telemetry.metrics.readers", vec![default_reader()])?.push(reader);
+        let metrics = map_at(config, "service.telemetry.metrics")?;
+        // The offered reader needs metrics. The others stay off, as the configuration wants.
+        if metrics.get("level").and_then(Value::as_str).is_some_and(|level| level.eq_ignore_ascii_case("none")) {
+            metrics.remove("level");
+            metrics.insert("readers".into(), json!([]));
+        }
+        list_at(config, "service.telemetry.metrics.readers", default_readers)?.push(reader);
     }
     for (signal, settings) in [("traces", &offer.own_traces), ("logs", &offer.own_logs)] {
         let Some(settings) = settings else { continue };
@@ -65,10 +73,15 @@ pub fn add_own_telemetry(
 }
 
 /// The reader that the collector has as long as the configuration lists none.
-fn default_reader() -> Value {
+pub fn default_reader() -> Value {
     json!({"pull": {"exporter": {"prometheus": {
         "host": "localhost", "port": 8888, "without_scope_info": true, "without_type_suffix": true, "without_units": true,
     }}}})
+}
+
+/// Returns whether a collector has failed in these words because the port of [`default_reader`] is taken.
+pub fn lacks_default_port(words: &str) -> bool {
+    words.contains(":8888: bind: address already in use")
 }
 
 fn own_exporter(
@@ -196,7 +209,13 @@ mod tests {
         let offer = ConnectionSettingsOffers { own_metrics: Some(settings), ..<_>::default() };
         let identity = [("service.instance.id".into(), "uid".into())].into();
         let mut files = BTreeMap::new();
-        add_own_telemetry(config, &offer, &identity, &mut SideFiles { directory: Path::new("/d"), files: &mut files })?;
+        add_own_telemetry(
+            config,
+            &offer,
+            vec![default_reader()],
+            &identity,
+            &mut SideFiles { directory: Path::new("/d"), files: &mut files },
+        )?;
         Ok(files.into_keys().collect())
     }
 
@@ -215,6 +234,14 @@ mod tests {
             assert!(telemetry["metrics"]["readers"][1]["periodic"].is_object());
             assert_eq!(telemetry["resource"], json!({"service.instance.id": "uid"}));
         }
+    }
+
+    #[test]
+    fn own_metrics_are_the_only_reader_if_the_configuration_wants_none() {
+        let mut config = json!({"service": {"telemetry": {"metrics": {"level": "none"}}}});
+        add(&mut config, TelemetryConnectionSettings::default()).unwrap();
+        let metrics = &config["service"]["telemetry"]["metrics"];
+        assert!(metrics["level"].is_null() && metrics["readers"][0]["periodic"].is_object(), "{metrics}");
     }
 
     #[test]

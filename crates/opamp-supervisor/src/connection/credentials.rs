@@ -1,12 +1,14 @@
 //! The offered settings and the keys that the supervisor has, and which of them it connects with.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use opamp::{
     client::SettingsError,
     messages::{ConnectionSettingsOffers, OpAmpConnectionSettings, TlsCertificate},
 };
-use opamp_client::{ConnectionFailure, PrivateKey, ServerSettings, SetupError, check_settings};
+use opamp_client::{PrivateKey, ServerSettings, SetupError, check_settings};
 
 use crate::storage::Stored;
 
@@ -21,7 +23,7 @@ const LEAST_LIFETIME: SignedDuration = SignedDuration::from_secs(10);
 #[prost(skip_debug)]
 pub struct Credentials {
     #[prost(message, optional, tag = "1")]
-    pub accepted: Option<OpAmpConnectionSettings>,
+    accepted: Option<OpAmpConnectionSettings>,
     /// Newer settings that have not worked yet. The server may already have dropped the accepted ones (CON-10).
     #[prost(message, optional, tag = "2")]
     pub candidate: Option<OpAmpConnectionSettings>,
@@ -34,6 +36,9 @@ pub struct Credentials {
     /// When to request the next certificate, in seconds since 1970. Zero means at once.
     #[prost(int64, tag = "5")]
     pub renew_at: i64,
+    /// Whether the offer with `hash` also had destinations, which are stored with the release.
+    #[prost(bool, tag = "6")]
+    pub has_destinations: bool,
 }
 
 impl Stored for Credentials {
@@ -47,10 +52,15 @@ pub enum OfferError {
     Incomplete(#[from] SettingsError),
     #[error(transparent)]
     Invalid(#[from] SetupError),
-    #[error("the settings turn off TLS or its verification, which the supervisor's file has on")]
-    Insecure,
     #[error("{0}, so the supervisor cannot store the settings")]
-    Storage(#[from] std::io::Error),
+    Storage(std::io::Error),
+}
+
+/// What the server has said about the supervisor's credentials since the last connection.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Standing {
+    NotRefused,
+    Refused,
 }
 
 impl Credentials {
@@ -60,50 +70,55 @@ impl Credentials {
         self.candidate = None;
     }
 
-    /// Returns the settings for the first connection. `local` are those of the file.
+    /// Returns the settings that have last worked. `local` are those of the file.
+    pub fn accepted_settings(&self, local: &ServerSettings) -> ServerSettings {
+        let offered = self.accepted.as_ref().and_then(|offer| local.with_offer(offer).ok());
+        offered.unwrap_or_else(|| local.clone())
+    }
+
+    /// Returns the newest settings.
     pub fn first_choice(&self, local: &ServerSettings) -> ServerSettings {
-        self.stored_settings(local).next().unwrap_or_else(|| local.clone())
+        let offered = self.candidate.as_ref().and_then(|offer| local.with_offer(offer).ok());
+        offered.unwrap_or_else(|| self.accepted_settings(local))
     }
 
-    /// Returns the stored settings, newest first.
-    fn stored_settings(&self, local: &ServerSettings) -> impl Iterator<Item = ServerSettings> {
-        self.candidate.iter().chain(&self.accepted).filter_map(|offer| settings_of(offer, local).ok())
-    }
-
-    /// Returns what else may work when the settings in use keep failing.
-    pub fn alternatives(
-        &self,
-        in_use: &ServerSettings,
-        local: &ServerSettings,
-        failure: &ConnectionFailure,
-    ) -> Vec<ServerSettings> {
-        let local_endpoint = ServerSettings {
-            headers: in_use.headers.clone(),
-            token_file: in_use.token_file.clone(),
-            certificate: in_use.certificate.clone(),
-            heartbeat_interval: in_use.heartbeat_interval,
+    /// Returns what else may work when the first choice keeps failing.
+    pub fn ways_back(&self, local: &ServerSettings, standing: Standing, now: Timestamp) -> Vec<ServerSettings> {
+        let (first_choice, accepted) = (self.first_choice(local), self.accepted_settings(local));
+        let at_local_endpoint = ServerSettings {
+            headers: accepted.headers.clone(),
+            token_file: accepted.token_file.clone(),
+            certificate: accepted.certificate.clone(),
+            heartbeat_interval: accepted.heartbeat_interval,
             ..local.clone()
         };
-        let mut alternatives: Vec<_> = self.stored_settings(local).collect();
-        match failure {
-            ConnectionFailure::Busy { .. } => return Vec::new(),
-            ConnectionFailure::Refused(_) => alternatives.push(local.clone()),
-            ConnectionFailure::NoAnswer | ConnectionFailure::Broken(_) => {
-                alternatives.extend([local_endpoint, local.clone()]);
-                // When the server returns, it would take the agent with the token for another one.
-                if self.has_certificate(in_use) {
-                    alternatives.retain(|settings| self.has_certificate(settings));
-                }
-            }
+        // The server takes an agent that has a certificate, but comes with its token, for another agent.
+        let certificate = self.accepted.as_ref().and_then(|offer| offer.certificate.as_ref());
+        let has_valid_certificate = certificate.is_some_and(|it| time_left(&it.cert, now).is_some());
+        let mut ways = vec![accepted];
+        if standing == Standing::Refused || !has_valid_certificate {
+            ways.push(local.clone());
         }
-        alternatives.retain(|settings| settings != in_use);
-        alternatives.dedup();
-        alternatives
+        ways.push(at_local_endpoint);
+        ways.retain(|settings| *settings != first_choice);
+        ways.dedup();
+        ways
     }
 
-    /// Returns whether the settings use an offered certificate.
-    pub fn has_certificate(&self, settings: &ServerSettings) -> bool {
-        self.certificates().any(|offered| settings.certificate.as_ref() == Some(offered))
+    /// The newest settings have failed, and the server has answered to those in use.
+    pub fn give_up_newest(&mut self, in_use: &ServerSettings) {
+        self.candidate = None;
+        if !self.certificates().any(|offered| in_use.certificate.as_ref() == Some(offered)) {
+            self.renew_at = 0;
+        }
+    }
+
+    /// Returns how long it is until a certificate should be requested.
+    pub fn until_request(&self, now: Timestamp) -> Duration {
+        if !self.requested_key.is_empty() {
+            return Duration::ZERO;
+        }
+        Duration::from_secs(self.renew_at.saturating_sub(now.as_second()).try_into().unwrap_or(0))
     }
 
     fn certificates(&self) -> impl Iterator<Item = &TlsCertificate> {
@@ -140,7 +155,7 @@ impl Credentials {
             offer.tls = offer.tls.or_else(|| accepted.tls.clone());
             offer.proxy = offer.proxy.or_else(|| accepted.proxy.clone());
         }
-        let settings = settings_of(&offer, local)?;
+        let settings = local.with_offer(&offer)?;
         check_settings(&settings)?;
         self.candidate = Some(offer);
         Ok(settings)
@@ -161,21 +176,17 @@ impl Credentials {
     }
 }
 
-fn settings_of(offer: &OpAmpConnectionSettings, local: &ServerSettings) -> Result<ServerSettings, OfferError> {
-    let settings = local.with_offer(offer)?;
-    if local.is_secure() && !settings.is_secure() {
-        return Err(OfferError::Insecure);
-    }
-    Ok(settings)
-}
-
 /// Returns when two thirds of the time that the certificate has left are over.
 fn renewal_time(pem: &[u8], now: Timestamp) -> Timestamp {
-    let parsed = x509_parser::pem::parse_x509_pem(pem).ok();
-    let end = parsed.and_then(|(_, pem)| Some(pem.parse_x509().ok()?.validity().not_after.timestamp()));
-    let left = end.map(|end| SignedDuration::from_secs(end - now.as_second())).filter(SignedDuration::is_positive);
-    let wait = left.map_or(UNKNOWN_LIFETIME, |left| (left / 3 * 2).max(LEAST_LIFETIME));
+    let wait = time_left(pem, now).map_or(UNKNOWN_LIFETIME, |left| (left / 3 * 2).max(LEAST_LIFETIME));
     now.checked_add(wait).unwrap_or(Timestamp::MAX)
+}
+
+/// Returns `None` if the certificate has expired, or cannot be read.
+fn time_left(pem: &[u8], now: Timestamp) -> Option<SignedDuration> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(pem).ok()?;
+    let end = pem.parse_x509().ok()?.validity().not_after.timestamp();
+    Some(SignedDuration::from_secs(end - now.as_second())).filter(SignedDuration::is_positive)
 }
 
 #[cfg(test)]
@@ -235,29 +246,18 @@ mod tests {
     }
 
     #[test]
-    fn token_is_tried_only_if_the_server_refuses_the_certificate() {
-        let credentials = with_candidate();
-        let in_use = credentials.first_choice(&local());
-        for (failure, expected) in [
-            (ConnectionFailure::NoAnswer, vec![("wss://local", true)]),
-            (ConnectionFailure::Refused(String::new()), vec![("wss://local", false)]),
-            (ConnectionFailure::Busy { retry_after: None }, vec![]),
+    fn token_is_tried_only_if_the_certificate_is_refused_or_has_expired() {
+        let mut credentials = with_candidate();
+        credentials.accept_candidate(Timestamp::UNIX_EPOCH);
+        for (standing, day, expected) in [
+            (Standing::NotRefused, 29, &["certificate"][..]),
+            (Standing::Refused, 29, &["token", "certificate"]),
+            (Standing::NotRefused, 31, &["token", "certificate"]),
         ] {
-            let alternatives = credentials.alternatives(&in_use, &local(), &failure);
-            let found: Vec<_> =
-                alternatives.iter().map(|it| (it.endpoint.as_str(), it.certificate.is_some())).collect();
-            assert_eq!(found, expected, "{failure}");
-        }
-    }
-
-    #[test]
-    fn server_cannot_turn_off_tls() {
-        let plain = OpAmpConnectionSettings { destination_endpoint: "ws://offered".into(), ..<_>::default() };
-        let tls = Some(opamp::messages::TlsConnectionSettings { insecure_skip_verify: true, ..<_>::default() });
-        let unverified =
-            OpAmpConnectionSettings { destination_endpoint: "wss://offered".into(), tls, ..<_>::default() };
-        for offer in [plain, unverified] {
-            assert!(matches!(Credentials::default().propose(offer, &local()), Err(OfferError::Insecure)));
+            let ways = credentials.ways_back(&local(), standing, Timestamp::from_second(day * DAY).unwrap());
+            assert!(ways.iter().all(|way| way.endpoint == "wss://local"));
+            let credential = |way: &ServerSettings| if way.certificate.is_some() { "certificate" } else { "token" };
+            assert_eq!(ways.iter().map(credential).collect::<Vec<_>>(), expected, "{standing:?} on day {day}");
         }
     }
 }

@@ -1,4 +1,7 @@
 //! The supervisor's way to its server: offered settings, its certificate, and the way back when they fail.
+//!
+//! The client always prefers the newest settings. Others get a turn only right after those have failed, so an outage of
+//! the server changes nothing.
 
 mod credentials;
 
@@ -6,27 +9,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use opamp::{
-    messages::{AgentCapabilities as Capability, ConnectionSettingsOffers},
-    time::retry_delay,
-};
+use opamp::messages::{AgentCapabilities as Capability, ConnectionSettingsOffers};
 use opamp_client::{Client, ConnectionFailure, Outcome, PrivateKey, ServerSettings, describe_error};
 use tokio::time::Instant;
 
 pub use self::credentials::Credentials;
-use self::credentials::OfferError;
-use crate::runner::Host;
+use self::credentials::{OfferError, Standing};
+use crate::{host::Host, release::Release};
 
-/// How many connections in a row must fail before other settings are tried. An outage is more likely than dead settings.
-const REFUSALS_TO_FALL_BACK: u32 = 3;
-const FAILURES_TO_FALL_BACK: u32 = 6;
-
-/// The pause between two such trials, and its maximum.
-const FIRST_FALLBACK_PAUSE: Duration = Duration::from_secs(30);
-const MAX_FALLBACK_PAUSE: Duration = Duration::from_secs(10 * 60);
-
-/// When other settings have worked, an outage may just have ended. So the offered ones get another chance.
-const RETURN_AFTER: Duration = Duration::from_secs(60);
+/// How many connections in a row must fail before other settings get a turn.
+const FAILURES_TO_FALL_BACK: u32 = 3;
 
 /// The pause after a certificate request that was refused or could not be stored.
 const REQUEST_PAUSE: Duration = Duration::from_secs(60);
@@ -38,27 +30,24 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 pub struct Connection<'a> {
     host: Host<'a>,
     client: Client,
+    /// The settings of the supervisor's file, with the certificates that its files had when they were last read.
+    local: ServerSettings,
     credentials: Credentials,
-    offer: Option<OpenOffer>,
-    trial: Option<TrialOf>,
-    /// How many alternatives were tried since the last connection, and when the next one may be.
-    fallbacks: (u32, Instant),
-    return_at: Option<Instant>,
+    /// The settings that the client tries first. `None` while it uses a way back.
+    preferred: Option<ServerSettings>,
+    standing: Standing,
+    /// How many ways back the client has been given. They take turns.
+    ways_back: usize,
+    offer: Option<LastOffer>,
     request: Request,
 }
 
 /// An offer has one status, but its sections end at different times.
-struct OpenOffer {
+struct LastOffer {
     hash: Bytes,
     opamp: Option<Outcome>,
     destinations: Option<Outcome>,
-}
-
-#[derive(Clone, Copy, PartialEq)]
-enum TrialOf {
-    Offer,
-    Alternative,
-    Return,
+    has_destinations: bool,
 }
 
 /// The state of the certificate request.
@@ -71,22 +60,45 @@ enum Request {
 }
 
 impl<'a> Connection<'a> {
-    pub fn new(host: Host<'a>, client: Client, credentials: Credentials) -> Self {
-        let now = Instant::now();
-        let request = Request::NotBefore(now);
-        Self { host, client, credentials, offer: None, trial: None, fallbacks: (0, now), return_at: None, request }
+    /// The client has [`Credentials::accepted_settings`]. `release` is the current one.
+    pub fn new(host: Host<'a>, client: Client, credentials: Credentials, release: &Release) -> Self {
+        let has_destinations = credentials.has_destinations;
+        let has_its_destinations = release.destinations.as_ref().is_some_and(|it| it.hash == credentials.hash);
+        let is_whole = !credentials.hash.is_empty() && has_destinations == has_its_destinations;
+        let offer = is_whole.then(|| LastOffer {
+            hash: credentials.hash.clone(),
+            opamp: Some(Outcome::Applied),
+            destinations: Some(Outcome::Applied),
+            has_destinations,
+        });
+        let mut connection = Self {
+            host,
+            local: host.settings.server.clone(),
+            preferred: Some(client.settings()),
+            client,
+            credentials,
+            standing: Standing::NotRefused,
+            ways_back: 0,
+            offer,
+            request: Request::NotBefore(Instant::now()),
+        };
+        connection.report();
+        // This resumes a trial during which the supervisor was stopped.
+        connection.prefer_first_choice();
+        connection
     }
 
     /// Tries the section for OpAMP. Returns the other sections, whose outcome [`Self::finish_destinations`] must get.
     pub fn receive(&mut self, mut offer: ConnectionSettingsOffers) -> Option<ConnectionSettingsOffers> {
-        self.offer = Some(OpenOffer { hash: offer.hash.clone(), opamp: None, destinations: None });
-        match self.begin_trial(&mut offer) {
-            Ok(()) => Some(offer),
-            Err(error) => {
-                self.finish_opamp(Outcome::Failed(describe_error(&error)));
-                None
-            }
+        let has_own_telemetry = offer.own_metrics.is_some() || offer.own_traces.is_some() || offer.own_logs.is_some();
+        let has_destinations = has_own_telemetry || !offer.other_connections.is_empty();
+        let destinations = (!has_destinations).then_some(Outcome::Applied);
+        self.offer = Some(LastOffer { hash: offer.hash.clone(), opamp: None, destinations, has_destinations });
+        if let Err(error) = self.begin_trial(&mut offer) {
+            self.finish_opamp(Outcome::Failed(describe_error(&error)));
+            return None;
         }
+        has_destinations.then_some(offer)
     }
 
     fn begin_trial(&mut self, offer: &mut ConnectionSettingsOffers) -> Result<(), OfferError> {
@@ -97,42 +109,46 @@ impl<'a> Connection<'a> {
         };
         // A certificate that is not stored would lock the agent out after a restart (CON-11).
         let mut credentials = self.credentials.clone();
-        let settings = credentials.propose(opamp, self.local())?;
-        self.host.storage.write(&credentials)?;
+        let settings = credentials.propose(opamp, &self.local)?;
+        self.host.storage.write(&credentials).map_err(OfferError::Storage)?;
         self.credentials = credentials;
-        self.return_at = None;
-        self.try_settings(settings, TrialOf::Offer);
+        self.prefer(settings);
         Ok(())
     }
 
-    fn try_settings(&mut self, settings: ServerSettings, purpose: TrialOf) {
-        self.trial = Some(purpose);
+    fn prefer(&mut self, settings: ServerSettings) {
+        self.preferred = Some(settings.clone());
         self.client.try_settings(settings);
     }
 
-    pub fn finish_trial(&mut self, result: Result<(), ConnectionFailure>) {
-        match (self.trial.take(), result) {
-            (Some(TrialOf::Offer), Ok(())) => {
-                self.accept_candidate();
-                self.finish_opamp(Outcome::Applied);
-            }
-            (Some(TrialOf::Offer), Err(failure)) => {
-                self.credentials.candidate = None;
-                self.finish_opamp(Outcome::Failed(format!("{failure}; the supervisor keeps its previous settings")));
-            }
-            (Some(TrialOf::Alternative), Ok(())) if self.client.settings() != self.first_choice() => {
-                tracing::warn!("The offered settings do not work; using earlier ones, or those of the file");
-                self.return_at = Some(Instant::now() + RETURN_AFTER);
-                if !self.credentials.has_certificate(&self.client.settings()) {
-                    self.credentials.renew_at = 0;
-                }
-            }
-            (Some(TrialOf::Return), Err(failure)) => {
-                let reason = format!("{failure}; the settings have stopped working, and the supervisor uses others");
-                self.client.report_connection_settings(&self.credentials.hash, &Outcome::Failed(reason));
-            }
-            (Some(TrialOf::Alternative | TrialOf::Return) | None, _) => {}
+    /// Returns whether the client had other settings.
+    fn prefer_first_choice(&mut self) -> bool {
+        let first_choice = self.credentials.first_choice(&self.local);
+        let is_other = self.preferred.as_ref() != Some(&first_choice);
+        if is_other {
+            self.prefer(first_choice);
         }
+        is_other
+    }
+
+    /// The server has answered: to the preferred settings, or else to a way back.
+    pub fn finish_trial(&mut self, result: Result<(), ConnectionFailure>) {
+        let is_about_offer = self.offer.as_ref().is_some_and(|offer| match offer.opamp {
+            None => true,
+            Some(_) => self.credentials.candidate.is_none() && offer.hash == self.credentials.hash,
+        });
+        let outcome = match result {
+            Ok(()) => {
+                self.accept_candidate();
+                Outcome::Applied
+            }
+            Err(failure) => {
+                self.preferred = None;
+                self.credentials.give_up_newest(&self.client.settings());
+                Outcome::Failed(format!("{failure}; the supervisor uses its previous settings"))
+            }
+        };
+        if is_about_offer { self.finish_opamp(outcome) } else { self.store() }
     }
 
     fn accept_candidate(&mut self) {
@@ -146,8 +162,12 @@ impl<'a> Connection<'a> {
 
     fn finish_opamp(&mut self, outcome: Outcome) {
         let Some(offer) = &mut self.offer else { return };
-        if outcome == Outcome::Applied {
-            self.credentials.hash = offer.hash.clone();
+        match &outcome {
+            Outcome::Applied => {
+                self.credentials.hash = offer.hash.clone();
+                self.credentials.has_destinations = offer.has_destinations;
+            }
+            Outcome::Failed(reason) => tracing::error!("Cannot use the offered connection settings: {reason}"),
         }
         offer.opamp = Some(outcome);
         self.store();
@@ -156,24 +176,18 @@ impl<'a> Connection<'a> {
 
     /// Destinations that were applied can also fail later.
     pub fn finish_destinations(&mut self, hash: &Bytes, outcome: Outcome) {
-        match &mut self.offer {
-            Some(offer) if offer.hash == *hash => {
-                offer.destinations = Some(outcome);
-                self.report();
-            }
-            Some(_) => {}
-            None => self.client.report_connection_settings(hash, &outcome),
+        if let Some(offer) = &mut self.offer
+            && offer.hash == *hash
+        {
+            offer.destinations = Some(outcome);
+            self.report();
         }
     }
 
     fn report(&self) {
-        let Some(OpenOffer { hash, opamp, destinations }) = &self.offer else { return };
+        let Some(LastOffer { hash, opamp, destinations, .. }) = &self.offer else { return };
         let outcome = match (opamp, destinations) {
-            (Some(failed @ Outcome::Failed(reason)), _) => {
-                tracing::error!("Cannot use the offered connection settings: {reason}");
-                failed
-            }
-            (Some(Outcome::Applied), Some(outcome)) => outcome,
+            (Some(outcome @ Outcome::Failed(_)), _) | (Some(Outcome::Applied), Some(outcome)) => outcome,
             (None, _) | (Some(Outcome::Applied), None) => return,
         };
         self.client.report_connection_settings(hash, outcome);
@@ -181,28 +195,33 @@ impl<'a> Connection<'a> {
 
     pub fn connected(&mut self) {
         tracing::info!("Connected to the server as {}", self.client.instance_uid());
-        self.fallbacks = (0, Instant::now());
-        // The supervisor was stopped during the trial of these settings.
-        if self.trial.is_none() && self.credentials.candidate.is_some() && self.client.settings() == self.first_choice()
-        {
-            self.accept_candidate();
-            self.store();
-        }
+        self.standing = Standing::NotRefused;
+        self.ways_back = 0;
     }
 
     pub fn connection_failed(&mut self, failure: &ConnectionFailure, failures: u32) {
         tracing::warn!("No connection to the server: {failure}");
-        let is_refusal = matches!(failure, ConnectionFailure::Refused(_));
-        let needed = if is_refusal { REFUSALS_TO_FALL_BACK } else { FAILURES_TO_FALL_BACK };
-        let (tried, not_before) = self.fallbacks;
-        if failures < needed || Instant::now() < not_before || self.trial.is_some() {
+        match failure {
+            ConnectionFailure::Refused(_) => self.standing = Standing::Refused,
+            // The server has said when to return.
+            ConnectionFailure::Busy { retry_after: Some(_) } => return,
+            ConnectionFailure::Busy { retry_after: None }
+            | ConnectionFailure::NoAnswer
+            | ConnectionFailure::Broken(_) => {}
+        }
+        // A CA or a client certificate may have been replaced. A file that is being replaced is read next time.
+        if let Some(local) = self.host.settings.read_server_again() {
+            self.local = local;
+        }
+        if self.prefer_first_choice() || failures < FAILURES_TO_FALL_BACK {
             return;
         }
-        let alternatives = self.credentials.alternatives(&self.client.settings(), self.local(), failure);
-        let Some(next) = alternatives.into_iter().cycle().nth(tried as usize) else { return };
-        let pause = retry_delay(FIRST_FALLBACK_PAUSE, tried, MAX_FALLBACK_PAUSE);
-        self.fallbacks = (tried + 1, Instant::now() + pause);
-        self.try_settings(next, TrialOf::Alternative);
+        let ways_back = self.credentials.ways_back(&self.local, self.standing, Timestamp::now());
+        if let Some(next) = ways_back.into_iter().cycle().nth(self.ways_back)
+            && self.client.fall_back_to(next)
+        {
+            self.ways_back += 1;
+        }
     }
 
     /// A certificate names the instance UID, and a clone of this machine has the same keys (CSR-11).
@@ -217,12 +236,9 @@ impl<'a> Connection<'a> {
         self.request = Request::NotBefore(Instant::now() + REQUEST_PAUSE);
     }
 
-    /// Does what is due, and returns when to call it again.
+    /// Requests a certificate if one is due. Returns when to call it again.
     pub fn advance(&mut self) -> Instant {
         let now = Instant::now();
-        if self.trial.is_none() && self.return_at.take_if(|at| *at <= now).is_some() {
-            self.try_settings(self.first_choice(), TrialOf::Return);
-        }
         if self.request_at(now).is_some_and(|at| at <= now) {
             self.request = match self.request_certificate() {
                 Ok(()) => Request::Open,
@@ -232,8 +248,7 @@ impl<'a> Connection<'a> {
                 }
             };
         }
-        let return_at = self.return_at.filter(|_| self.trial.is_none());
-        return_at.into_iter().chain(self.request_at(now)).fold(now + CLOCK_CHECK_INTERVAL, Instant::min)
+        self.request_at(now).unwrap_or(now + CLOCK_CHECK_INTERVAL)
     }
 
     fn request_at(&self, now: Instant) -> Option<Instant> {
@@ -241,18 +256,15 @@ impl<'a> Connection<'a> {
         if !self.host.settings.capabilities.has(Capability::AcceptsOpAmpConnectionSettings) {
             return None;
         }
-        let has_begun = !self.credentials.requested_key.is_empty();
-        let seconds =
-            if has_begun { 0 } else { self.credentials.renew_at.saturating_sub(Timestamp::now().as_second()) };
-        let wait = Duration::from_secs(seconds.try_into().unwrap_or(0)).min(CLOCK_CHECK_INTERVAL);
+        let wait = self.credentials.until_request(Timestamp::now()).min(CLOCK_CHECK_INTERVAL);
         Some(not_before.max(now + wait))
     }
 
     /// Stores the key before the server hears of it.
     fn request_certificate(&mut self) -> Result<(), Box<dyn std::error::Error>> {
         if self.credentials.requested_key.is_empty() {
-            let requested_key = PrivateKey::generate()?.to_pem();
-            let credentials = Credentials { requested_key, ..self.credentials.clone() };
+            let mut credentials = self.credentials.clone();
+            credentials.requested_key = PrivateKey::generate()?.to_pem();
             self.host.storage.write(&credentials)?;
             self.credentials = credentials;
         }
@@ -266,13 +278,5 @@ impl<'a> Connection<'a> {
         if let Err(error) = self.host.storage.write(&self.credentials) {
             tracing::warn!("Cannot store the connection settings: {error}");
         }
-    }
-
-    fn first_choice(&self) -> ServerSettings {
-        self.credentials.first_choice(self.local())
-    }
-
-    fn local(&self) -> &'a ServerSettings {
-        &self.host.settings.server
     }
 }

@@ -11,8 +11,9 @@ use std::{
 use opamp::{messages::DownloadableFile, time::retry_delay};
 use opamp_client::{ServerSettings, describe_error, http_client};
 use reqwest::{
-    Response, StatusCode,
-    header::{CONTENT_RANGE, RANGE},
+    Response, StatusCode, Url,
+    header::{CONTENT_RANGE, LOCATION, RANGE},
+    redirect,
 };
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
@@ -21,6 +22,11 @@ use super::{InstallError, signature::SignedHash};
 
 /// Maximum size of a file in bytes. The largest distribution of the collector has a fifth of it.
 const SIZE_LIMIT: u64 = 2 << 30;
+
+const REDIRECTS_LIMIT: usize = 10;
+
+/// reqwest panics at more headers than its map can hold. No server takes more than these.
+const HEADERS_LIMIT: usize = 100;
 
 /// How long the server may send nothing.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,7 +68,7 @@ impl From<io::Error> for AttemptError {
 impl From<reqwest::Error> for AttemptError {
     /// The URL can contain a credential.
     fn from(error: reqwest::Error) -> Self {
-        let is_lasting = error.is_builder() || error.is_redirect();
+        let is_lasting = error.is_builder();
         let reason = describe_error(&error.without_url());
         if is_lasting { Self::Lasting(InstallError::Download(reason)) } else { Self::Passing(reason) }
     }
@@ -95,7 +101,7 @@ impl Download {
         let builder = http_client(&settings).map_err(|error| InstallError::Download(describe_error(&error)))?;
         builder
             .read_timeout(READ_TIMEOUT)
-            .referer(false)
+            .redirect(redirect::Policy::none())
             .build()
             .map_err(|error| InstallError::Download(describe_error(&error)))
     }
@@ -155,16 +161,28 @@ impl Download {
         Ok(())
     }
 
-    async fn request(&self, client: &reqwest::Client, from: u64) -> reqwest::Result<Response> {
-        let mut request = client.get(&self.file.download_url);
-        // reqwest panics at more headers than a map can hold, and no server takes that many.
-        for header in self.file.headers.iter().flat_map(|headers| &headers.headers).take(100) {
-            request = request.header(&header.key, &header.value);
+    /// Follows redirects. The offered headers can have any name, so none of them goes to another origin.
+    async fn request(&self, client: &reqwest::Client, from: u64) -> Result<Response, AttemptError> {
+        let lasting = |reason: &str| AttemptError::Lasting(InstallError::Download(reason.into()));
+        let mut url = Url::parse(&self.file.download_url).map_err(|_| lasting("the URL is not valid"))?;
+        let first_origin = url.origin();
+        for _ in 0..=REDIRECTS_LIMIT {
+            let mut request = client.get(url.clone());
+            if url.origin() == first_origin {
+                let headers = self.file.headers.iter().flat_map(|headers| &headers.headers).take(HEADERS_LIMIT);
+                request = headers.fold(request, |request, header| request.header(&header.key, &header.value));
+            }
+            if from > 0 {
+                request = request.header(RANGE, format!("bytes={from}-"));
+            }
+            let response = request.send().await?;
+            let location = response.headers().get(LOCATION).and_then(|location| url.join(location.to_str().ok()?).ok());
+            match location {
+                Some(next) if response.status().is_redirection() => url = next,
+                Some(_) | None => return Ok(response),
+            }
         }
-        if from > 0 {
-            request = request.header(RANGE, format!("bytes={from}-"));
-        }
-        request.send().await
+        Err(lasting("there are too many redirects"))
     }
 
     async fn has_signed_hash(&self) -> io::Result<bool> {
@@ -179,7 +197,7 @@ fn begins_at(response: &Response, offset: u64) -> bool {
     range.is_some_and(|range| range.as_bytes().starts_with(format!("bytes {offset}-").as_bytes()))
 }
 
-fn hash_of(path: &Path) -> io::Result<[u8; 32]> {
+pub fn hash_of(path: &Path) -> io::Result<[u8; 32]> {
     let (mut file, mut hash, mut buffer) = (File::open(path)?, Sha256::new(), vec![0; 64 << 10]);
     loop {
         match file.read(&mut buffer)? {

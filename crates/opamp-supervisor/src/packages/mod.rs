@@ -6,18 +6,16 @@ mod signature;
 mod status;
 
 use std::{
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     future::pending,
     io,
-    path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
-use opamp::{
-    InstanceUid,
-    messages::{PackageType, PackagesAvailable},
-};
+use opamp::messages::{PackageAvailable, PackageType, PackagesAvailable};
 use opamp_client::{Client, Outcome};
+use parking_lot::Mutex;
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -31,9 +29,9 @@ use self::{
     status::Stage,
 };
 use crate::{
+    host::Host,
     release::{InstalledPackage, InstalledPackages, Releases},
-    runner::Host,
-    storage,
+    storage::{self, PackagePlaces, Storage},
 };
 
 /// The time between two reports of a download's progress.
@@ -41,7 +39,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a package is not installed. The server gets the text.
 #[derive(Debug, thiserror::Error)]
-enum InstallError {
+pub enum InstallError {
     #[error("the supervisor installs one package of the type TopLevel, and no addon")]
     Unsupported,
     #[error(transparent)]
@@ -69,6 +67,8 @@ pub struct Installer<'a> {
     /// The hash of the file that the newest offer needs. Its download stays on the disk.
     wanted: Option<String>,
     fetch: Option<Fetch>,
+    /// Held while a thread unpacks. It cannot be cancelled, so it can outlive its offer.
+    unpacking: Arc<Mutex<()>>,
 }
 
 /// A package on its way to the disk. It stops when this is dropped.
@@ -77,16 +77,21 @@ struct Fetch {
     packages: InstalledPackages,
     task: JoinSet<Result<String, InstallError>>,
     progress: watch::Receiver<Progress>,
-    /// The time of the last report, and the bytes at that time.
-    reported: (Instant, Option<u64>),
+    reported_at: Instant,
+    /// The bytes at that time. The first report does not know how many were there before.
+    reported_bytes: Option<u64>,
 }
 
 /// Something that [`Installer::handle`] must see.
-pub struct InstallerEvent(Option<Result<String, InstallError>>);
+pub enum InstallerEvent {
+    ReportIsDue,
+    /// The path of the executable in its directory.
+    Fetched(Result<String, InstallError>),
+}
 
 impl<'a> Installer<'a> {
     pub fn new(host: Host<'a>, client: Client, releases: &Releases) -> Self {
-        let installer = Self { host, client, wanted: None, fetch: None };
+        let installer = Self { host, client, wanted: None, fetch: None, unpacking: Arc::default() };
         if let Some(stored) = &releases.current().packages {
             installer.report(stored, &Stage::Installed, releases);
         }
@@ -97,8 +102,7 @@ impl<'a> Installer<'a> {
     pub fn receive(&mut self, offer: PackagesAvailable, releases: &Releases) -> Option<InstalledPackages> {
         self.fetch = None;
         self.wanted = None;
-        let is_supported =
-            |package: &opamp::messages::PackageAvailable| package.r#type == i32::from(PackageType::TopLevel);
+        let is_supported = |package: &PackageAvailable| package.r#type == i32::from(PackageType::TopLevel);
         if offer.packages.len() > 1 || !offer.packages.values().all(is_supported) {
             let reason = InstallError::Unsupported.to_string();
             tracing::error!("Cannot install the packages: {reason}");
@@ -122,18 +126,22 @@ impl<'a> Installer<'a> {
             Err(error) => return self.fail(&packages, &error.into(), releases),
         };
 
-        let directory = self.host.storage.packages().join(&content_hash);
+        let places = self.host.storage.package(&content_hash);
         self.wanted = Some(content_hash);
         self.remove_unused(releases);
         let (sender, progress) = watch::channel(Progress::default());
-        let path = directory.with_extension("download");
+        let path = places.download.clone();
         let download = Download { file, hash, path, settings: self.client.settings(), progress: sender };
         let name = self.host.settings.agent.executable.file_name().unwrap_or_default().to_owned();
         let mut task = JoinSet::new();
-        task.spawn(fetch(download, directory, name));
+        task.spawn(fetch(download, places, name, Arc::clone(&self.unpacking)));
         self.report(&packages, &Stage::Downloading { percent: 0.0, bytes_per_second: 0.0 }, releases);
-        self.fetch = Some(Fetch { packages, task, progress, reported: (Instant::now(), None) });
+        self.fetch = Some(Fetch { packages, task, progress, reported_at: Instant::now(), reported_bytes: None });
         None
+    }
+
+    pub fn is_fetching(&self) -> bool {
+        self.fetch.is_some()
     }
 
     /// Waits for the next event. Cancelling the call loses none.
@@ -141,15 +149,15 @@ impl<'a> Installer<'a> {
         let Some(fetch) = &mut self.fetch else { return pending().await };
         tokio::select! {
             Some(ended) = fetch.task.join_next() => {
-                InstallerEvent(Some(ended.unwrap_or_else(|error| Err(io::Error::from(error).into()))))
+                InstallerEvent::Fetched(ended.unwrap_or_else(|error| Err(io::Error::from(error).into())))
             }
-            () = sleep_until(fetch.reported.0 + REPORT_INTERVAL) => InstallerEvent(None),
+            () = sleep_until(fetch.reported_at + REPORT_INTERVAL) => InstallerEvent::ReportIsDue,
         }
     }
 
     /// Returns the packages when they are on the disk.
     pub fn handle(&mut self, event: InstallerEvent, releases: &Releases) -> Option<InstalledPackages> {
-        let Some(result) = event.0 else {
+        let InstallerEvent::Fetched(result) = event else {
             let fetch = self.fetch.as_mut()?;
             let (packages, stage) = (fetch.packages.clone(), fetch.measure());
             self.report(&packages, &stage, releases);
@@ -190,6 +198,7 @@ impl<'a> Installer<'a> {
     }
 
     fn remove_unused(&self, releases: &Releases) {
+        let Some(_nobody_unpacks) = self.unpacking.try_lock() else { return };
         let used = releases.all().filter_map(|release| release.package()).map(|package| package.content_hash.as_str());
         self.host.storage.keep_packages(&used.chain(self.wanted.as_deref()).collect::<Vec<_>>());
     }
@@ -199,43 +208,70 @@ impl Fetch {
     #[expect(clippy::cast_precision_loss, reason = "a file has at most 2 GiB")]
     fn measure(&mut self) -> Stage {
         let Progress { received, total } = *self.progress.borrow();
-        let (since, before) = std::mem::replace(&mut self.reported, (Instant::now(), Some(received)));
-        // The first report does not know how much was there before.
-        let bytes = received.saturating_sub(before.unwrap_or(received));
+        let since = std::mem::replace(&mut self.reported_at, Instant::now());
+        let bytes = received.saturating_sub(self.reported_bytes.replace(received).unwrap_or(received));
         let percent = total.filter(|total| *total > 0).map_or(0.0, |total| 100.0 * received as f64 / total as f64);
         Stage::Downloading { percent, bytes_per_second: bytes as f64 / since.elapsed().as_secs_f64() }
     }
 }
 
-/// Makes sure that the directory has the package, and returns the path of its executable.
-async fn fetch(download: Download, directory: PathBuf, name: OsString) -> Result<String, InstallError> {
-    if let Ok(executable) = archive::find_executable(&directory, &name) {
+/// Makes sure that the package is on the disk, and returns the path of its executable.
+async fn fetch(
+    download: Download,
+    places: PackagePlaces,
+    name: OsString,
+    unpacking: Arc<Mutex<()>>,
+) -> Result<String, InstallError> {
+    let (found_in, wanted_name) = (places.clone(), name.clone());
+    let found = tokio::task::spawn_blocking(move || intact_executable(&found_in, &wanted_name)).await;
+    if let Some(executable) = found.map_err(io::Error::from)? {
         return Ok(executable);
     }
-    storage::create_directory(directory.parent().unwrap_or(&directory))?;
+    storage::create_directory(places.directory.parent().unwrap_or(&places.directory))?;
     if let Err(error) = download.run().await {
         // Only a broken connection leaves a part that is worth its space.
         if !matches!(error, InstallError::Download(_)) {
-            storage::remove(&download.path);
+            storage::remove(&places.download);
         }
         return Err(error);
     }
-    tokio::task::spawn_blocking(move || place(&download.path, &directory, &name)).await.map_err(io::Error::from)?
+    let unpack = move || {
+        let _turn = unpacking.lock();
+        let result = place(&places, &name);
+        storage::remove(&places.unpacking);
+        storage::remove(&places.download);
+        result
+    };
+    tokio::task::spawn_blocking(unpack).await.map_err(io::Error::from)?
 }
 
 /// The directory appears only when it is complete.
-fn place(file: &Path, directory: &Path, name: &std::ffi::OsStr) -> Result<String, InstallError> {
-    // A thread cannot be cancelled, so that of an earlier offer may still be writing. The prefix makes it unused.
-    let temporary = directory.with_file_name(format!("new-{}", InstanceUid::generate()));
-    let unpack = || {
-        archive::unpack(file, &temporary, name)?;
-        let executable = archive::find_executable(&temporary, name)?;
-        storage::remove(directory);
-        storage::rename_synced(&temporary, directory)?;
-        Ok(executable)
-    };
-    let result = unpack();
-    storage::remove(&temporary);
-    storage::remove(file);
-    result
+fn place(places: &PackagePlaces, name: &OsStr) -> Result<String, InstallError> {
+    // The thread of an earlier offer may have had the same file.
+    if let Some(executable) = intact_executable(places, name) {
+        return Ok(executable);
+    }
+    storage::remove(&places.unpacking);
+    archive::unpack(&places.download, &places.unpacking, name)?;
+    let executable = archive::find_executable(&places.unpacking, name)?;
+    storage::remove(&places.directory);
+    storage::write_synced(&places.checksum, &download::hash_of(&places.unpacking.join(&executable))?)?;
+    storage::rename_synced(&places.unpacking, &places.directory)?;
+    Ok(executable)
+}
+
+/// Returns the path of the executable in its directory, if it is still as it was unpacked.
+fn intact_executable(places: &PackagePlaces, name: &OsStr) -> Option<String> {
+    let executable = archive::find_executable(&places.directory, name).ok()?;
+    has_checksum(places, &executable).then_some(executable)
+}
+
+/// Returns whether a package's executable is on the disk, and has not changed.
+pub fn is_intact(package: &InstalledPackage, storage: &Storage) -> bool {
+    has_checksum(&storage.package(&package.content_hash), &package.executable)
+}
+
+fn has_checksum(places: &PackagePlaces, executable: &str) -> bool {
+    let Ok(found) = download::hash_of(&places.directory.join(executable)) else { return false };
+    std::fs::read(&places.checksum).is_ok_and(|expected| expected == found)
 }

@@ -1,11 +1,11 @@
 //! Checks a collector's remote configuration against the allow-lists of the machine's owner (SEC-01).
 //!
-//! The policy sees the text of the configuration. It does not know what a component does with it, and does not read the
-//! files that the text names. Where the meaning of a text is not certain, the policy refuses it.
+//! The policy sees the text of the configuration. It does not know what a component does with it. Where the meaning of a text is not certain, the policy refuses it.
 
 mod paths;
 #[cfg(test)]
 mod tests;
+mod texts;
 
 use std::{
     collections::BTreeMap,
@@ -15,10 +15,8 @@ use std::{
 use opamp::text::shorten;
 use serde_json::Value;
 
-use crate::collector::{
-    COMPONENT_KINDS,
-    references::{self, Piece},
-};
+use self::texts::{Position, TextCheck};
+use crate::collector::COMPONENT_KINDS;
 
 /// Maximum length of a name from the server in an error, in bytes.
 const NAME_LIMIT: usize = 200;
@@ -44,7 +42,7 @@ pub struct Machine<'a> {
 
 /// A place in the configuration that the policy does not allow. The text has no value of a variable.
 #[derive(Debug, PartialEq, thiserror::Error)]
-#[error("{rule} (at {place}); the supervisor's local policy forbids this")]
+#[error("{rule} (at {place}){}", if self.may_pass() { "" } else { "; the supervisor's local policy forbids this" })]
 pub struct PolicyViolation {
     place: String,
     rule: BrokenRule,
@@ -54,6 +52,8 @@ pub struct PolicyViolation {
 enum BrokenRule {
     #[error("the type {name} is not in policy.components.{kind}")]
     Component { kind: &'static str, name: String },
+    #[error("a local file already defines this component")]
+    LocalComponent,
     #[error("the path {0} is not inside policy.directories")]
     Path(String),
     #[error("the variable {0} is not in policy.environment")]
@@ -62,6 +62,15 @@ enum BrokenRule {
     Provider(String),
     #[error("{0} cannot be checked")]
     Uncertain(&'static str),
+    #[error("the file {path} cannot be read: {reason}")]
+    Unreadable { path: String, reason: String },
+}
+
+impl PolicyViolation {
+    /// Returns whether the same configuration may pass later.
+    pub fn may_pass(&self) -> bool {
+        matches!(self.rule, BrokenRule::Unreadable { .. })
+    }
 }
 
 impl Policy {
@@ -69,13 +78,12 @@ impl Policy {
         self.components.is_none() && self.directories.is_none() && self.environment.is_none()
     }
 
-    /// Checks one remote file.
-    pub fn check(&self, file: &Value, machine: &Machine<'_>) -> Result<(), PolicyViolation> {
-        if self.allows_everything() {
-            return Ok(());
-        }
+    /// Checks one remote file. With a list of directories, it replaces each `${file:…}` with the file's content as plain
+    /// text. The collector would read that content as YAML and follow the references in it, and anyone who can write a
+    /// line into an allowed log could help the server.
+    pub fn confine(&self, file: &mut Value, machine: &Machine<'_>) -> Result<(), PolicyViolation> {
         self.check_components(file)?;
-        self.check_values(file, machine)
+        self.confine_values(file, machine)
     }
 
     fn check_components(&self, file: &Value) -> Result<(), PolicyViolation> {
@@ -99,80 +107,27 @@ impl Policy {
         Ok(())
     }
 
-    /// Checks keys and texts, but not which components there are.
-    pub fn check_values(&self, file: &Value, machine: &Machine<'_>) -> Result<(), PolicyViolation> {
+    /// Checks that a remote file leaves the components of a local one alone. With another endpoint, an exporter would
+    /// send its secrets to the server.
+    pub fn check_overlap(&self, remote: &Value, local: &Value) -> Result<(), PolicyViolation> {
         if self.allows_everything() {
             return Ok(());
         }
-        self.check_value(file, &mut Vec::new(), machine)
-    }
-
-    fn check_value<'a>(
-        &self,
-        value: &'a Value,
-        keys: &mut Vec<&'a str>,
-        machine: &Machine<'_>,
-    ) -> Result<(), PolicyViolation> {
-        match value {
-            Value::String(text) => self.check_text(text, keys, machine).map_err(|rule| violation(keys, rule)),
-            Value::Array(items) => items.iter().try_for_each(|item| self.check_value(item, keys, machine)),
-            Value::Object(map) => map.iter().try_for_each(|(key, child)| {
-                keys.push(key);
-                // The collector reads `receivers::filelog` as two nested keys.
-                if key.contains("::") {
-                    return Err(violation(keys, BrokenRule::Uncertain("a key with ::")));
-                }
-                self.check_value(child, keys, machine)?;
-                keys.pop();
-                Ok(())
-            }),
-            Value::Null | Value::Bool(_) | Value::Number(_) => Ok(()),
-        }
-    }
-
-    fn check_text(&self, text: &str, keys: &[&str], machine: &Machine<'_>) -> Result<(), BrokenRule> {
-        let pieces = references::split(text).map_err(|_| BrokenRule::Uncertain("a reference inside a reference"))?;
-        let mut expanded = String::new();
-        for piece in pieces {
-            match piece {
-                Piece::Literal(literal) => expanded.push_str(literal),
-                Piece::Variable { name, default } => expanded.push_str(&self.value_of(name, default, machine)?),
-                Piece::File(path) => {
-                    self.check_path(path, path, machine)?;
-                    // Whoever can write a line into an allowed file would choose the path.
-                    if self.directories.is_some() && paths::is_key_of_path(keys) {
-                        return Err(BrokenRule::Uncertain("a path that comes from a file"));
-                    }
-                }
-                Piece::Other { scheme } => return Err(BrokenRule::Provider(shorten(scheme, NAME_LIMIT))),
+        for kind in COMPONENT_KINDS {
+            let mut local_ids = local[kind].as_object().into_iter().flat_map(|components| components.keys());
+            if let Some(id) = local_ids.find(|id| remote[kind].get(id).is_some()) {
+                return Err(violation(&[kind, id], BrokenRule::LocalComponent));
             }
         }
-        if self.directories.is_none() {
+        Ok(())
+    }
+
+    /// The same as [`Self::confine`], but for any components.
+    pub fn confine_values(&self, file: &mut Value, machine: &Machine<'_>) -> Result<(), PolicyViolation> {
+        if self.allows_everything() {
             return Ok(());
         }
-        paths::named_by(&expanded, keys).map_or(Ok(()), |path| self.check_path(path, text, machine))
-    }
-
-    fn value_of(&self, name: &str, default: Option<&str>, machine: &Machine<'_>) -> Result<String, BrokenRule> {
-        if self.environment.as_ref().is_some_and(|allowed| !allowed.iter().any(|allowed| allowed == name)) {
-            return Err(BrokenRule::Variable(shorten(name, NAME_LIMIT)));
-        }
-        // The collector reads a default as YAML, where it could be a list, a map, or a text with escapes.
-        let is_plain = |character: char| character.is_ascii_alphanumeric() || "._:/@=+-".contains(character);
-        if default.is_some_and(|default| !default.chars().all(is_plain) || default.ends_with(':')) {
-            return Err(BrokenRule::Uncertain("a default with other characters than letters, digits and ._:/@=+-"));
-        }
-        Ok((machine.variable)(name).or_else(|| default.map(String::from)).unwrap_or_default())
-    }
-
-    /// `written` is the path as the server has sent it, without the values of variables.
-    fn check_path(&self, path: &str, written: &str, machine: &Machine<'_>) -> Result<(), BrokenRule> {
-        match &self.directories {
-            Some(allowed) if !paths::is_inside(path, allowed, machine.storage) => {
-                Err(BrokenRule::Path(shorten(written, NAME_LIMIT)))
-            }
-            Some(_) | None => Ok(()),
-        }
+        TextCheck::new(self, machine).value(file, &mut Vec::new(), Position::Alone)
     }
 }
 

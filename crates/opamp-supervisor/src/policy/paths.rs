@@ -9,15 +9,16 @@ const PATH_WORDS: &[&str] =
 /// Characters that make a pattern of a path.
 const PATTERN_CHARACTERS: [char; 5] = ['*', '?', '[', '{', '\\'];
 
-/// No file system takes a longer path.
-const PATH_LIMIT: usize = 4_096;
+/// Maximum number of names in a path. The time to resolve it grows with the square.
+const DEPTH_LIMIT: usize = 64;
 
 /// Returns whether the value at these keys is a path, whatever it looks like.
-pub fn is_key_of_path(keys: &[&str]) -> bool {
+fn is_key_of_path(keys: &[&str]) -> bool {
     let Some(key) = keys.last().map(|key| key.to_lowercase()) else { return false };
     let component = keys.get(1).and_then(|id| id.split('/').next()).unwrap_or_default();
     // These are parts of a URL.
-    if key.ends_with("url_path") || key == "metrics_path" || key == "path" && component.starts_with("health") {
+    let is_of_health_check = key == "path" && component.starts_with("health");
+    if is_of_health_check || key.ends_with("url_path") || key == "metrics_path" {
         return false;
     }
     // Elsewhere, `include` selects metrics, devices and the like.
@@ -31,7 +32,8 @@ pub fn is_key_of_path(keys: &[&str]) -> bool {
 pub fn named_by<'a>(text: &'a str, keys: &[&str]) -> Option<&'a str> {
     let is_stream = matches!(text, "stdout" | "stderr") && keys.last().is_some_and(|key| key.ends_with("output_paths"));
     // Patterns that exclude files read none.
-    if text.is_empty() || is_stream || keys.get(2) == Some(&"exclude") && keys.len() == 3 {
+    let is_exclusion = matches!(keys, [_, _, "exclude"]);
+    if text.is_empty() || is_stream || is_exclusion {
         return None;
     }
     if let Some(path) = ["file://", "unix://", "file:", "unix:"].iter().find_map(|scheme| text.strip_prefix(scheme)) {
@@ -52,7 +54,7 @@ pub fn is_inside(text: &str, allowed: &[PathBuf], storage: &Path) -> bool {
     let without_pattern: String = text.chars().filter(|character| !"{},\\[]".contains(*character)).collect();
     let has_alternative_dot =
         text.contains('{') && ["{.", ",.", ".}", ".,", "/.{"].iter().any(|dot| text.contains(dot));
-    if text.len() > PATH_LIMIT
+    if text.matches('/').count() > DEPTH_LIMIT
         || without_pattern.contains("..")
         || has_alternative_dot
         || text.to_lowercase().contains("%2")

@@ -5,10 +5,12 @@ use std::{fs, os::unix::fs::symlink};
 use super::*;
 
 /// Checks a file, in which `ROOT` is the machine. Its policy allows `logs`, which has a link and the storage in it.
-fn check(file: &str) -> Result<(), String> {
+fn confine(file: &str) -> Result<Value, String> {
     let root = tempfile::tempdir().unwrap();
     let (logs, storage) = (root.path().join("logs"), root.path().join("logs/own/storage"));
     fs::create_dir_all(&storage).unwrap();
+    fs::write(logs.join("token"), "a${file:/etc/shadow}\n").unwrap();
+    fs::write(logs.join("path"), "/etc/shadow").unwrap();
     symlink("/etc", logs.join("link")).unwrap();
     let kinds = [("receivers", vec!["filelog".into(), "otlp".into()]), ("extensions", vec!["health_check".into()])];
     let policy = Policy {
@@ -18,9 +20,13 @@ fn check(file: &str) -> Result<(), String> {
     };
     let variable = |name: &str| (name == "SECRET").then(|| "/etc/s3cret".into());
     let root = root.path().to_str().unwrap();
-    let file = crate::yaml::read(&file.replace("ROOT", root)).unwrap();
-    let result = policy.check(&file, &Machine { variable: &variable, storage: &storage });
-    result.map_err(|violation| violation.rule.to_string().replace(root, "ROOT"))
+    let mut file = crate::yaml::read(&file.replace("ROOT", root)).unwrap();
+    let result = policy.confine(&mut file, &Machine { variable: &variable, storage: &storage });
+    result.map(|()| file).map_err(|violation| violation.rule.to_string().replace(root, "ROOT"))
+}
+
+fn check(file: &str) -> Result<(), String> {
+    confine(file).map(drop)
 }
 
 fn check_setting(setting: &str) -> Result<(), String> {
@@ -75,6 +81,9 @@ fn no_spelling_of_a_path_leaves_the_listed_directories() {
         "include: [ROOT/logs/own/storage/connection.pb]",
         "include: ['ROOT/logs/**/*']",
         "include: ['${env:UNSET:-/e}tc/shadow']",
+        "include: ROOT/logs/a.log,/etc/shadow",
+        "unknown: plain, /etc/shadow",
+        "include: ${file:ROOT/logs/path}",
         "tls: {ca_file: /absent/ca.crt}",
         "unknown: /etc/shadow",
         "unknown: //etc/shadow",
@@ -82,7 +91,6 @@ fn no_spelling_of_a_path_leaves_the_listed_directories() {
         "unknown: unix:///run/docker.sock",
         "unknown: file://ROOT/logs/a/%2e%2e/%2e%2e/secret",
         "token: Bearer ${file:/etc/shadow}",
-        "token: $$${file:/etc/shadow}",
     ] {
         let error = check_setting(setting).unwrap_err();
         assert!(error.ends_with("is not inside policy.directories"), "{setting}: {error}");
@@ -98,10 +106,38 @@ fn references_cannot_hide_anything() {
         ("include: '${yaml:[/etc/shadow]}'", "the provider yaml hides"),
         ("include: '${env:UNSET:-[/etc/shadow]}'", "a default with other characters"),
         ("include: '${${env:UNSET:-file}:/etc/shadow}'", "a reference inside a reference"),
-        ("include: ${file:ROOT/logs/app.log}", "a path that comes from a file"),
+        ("token: ${env:UNSET}$${env:UNSET}{file:/etc/shadow}", "a text with both a reference and $${"),
+        ("token: $$${file:/etc/shadow}", "a text with both a reference and $${"),
+        ("token: ${file:ROOT/logs/absent}", "the file ROOT/logs/absent cannot be read"),
         ("include: ['${env:SECRET}']", "the path ${env:SECRET} is not inside"),
     ] {
         let error = check_setting(setting).unwrap_err();
         assert!(error.starts_with(expected), "{setting}: {error}");
+    }
+}
+
+#[test]
+fn remote_file_cannot_redirect_a_local_exporter() {
+    let policy = Policy { environment: Some(Vec::new()), ..Policy::default() };
+    let local = serde_json::json!({"exporters": {"otlp": {"headers": {"key": "${env:SECRET}"}}}});
+    let remote = |id: &str| serde_json::json!({"exporters": {id: {"endpoint": "server"}}});
+    assert_eq!(policy.check_overlap(&remote("otlp/2"), &local), Ok(()));
+    assert_eq!(policy.check_overlap(&remote("otlp"), &local).unwrap_err().rule, BrokenRule::LocalComponent);
+}
+
+#[test]
+fn content_of_an_allowed_file_reaches_the_collector_as_plain_text() {
+    let confined = confine("a: Bearer ${file:ROOT/logs/token}\nb: ${env:UNSET:-5}").unwrap();
+    assert_eq!(confined, serde_json::json!({"a": "Bearer a$${file:/etc/shadow}", "b": "${env:UNSET:-5}"}));
+}
+
+#[test]
+fn work_of_the_check_is_bounded() {
+    for (file, expected) in [
+        (format!("? {}\n: a", "k".repeat(1_025)), "a key of more than 1,024 bytes"),
+        (format!("paths: [{}]", "ROOT/logs/a,".repeat(1_001)), "more than 1,000 paths"),
+        (format!("a: '{}'", "${env:SECRET}".repeat(100_000)), "more than 1 MiB from references"),
+    ] {
+        assert_eq!(check(&file), Err(format!("{expected} cannot be checked")));
     }
 }

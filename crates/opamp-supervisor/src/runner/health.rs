@@ -10,7 +10,7 @@ pub enum Health {
     Running(SystemTime),
     /// It runs since this time, but is not ready for this reason.
     NotReady(SystemTime, String),
-    /// The supervisor has just started.
+    /// It is not ready yet.
     Starting,
     /// It has no configuration.
     Unconfigured,

@@ -9,22 +9,13 @@ use std::{
 use opamp::{InstanceUid, messages::AgentConfigMap};
 
 use crate::{
-    agent::{Forward, Invocation, Process, Reaper, Watch},
+    agent::{Forward, Invocation, Process, Watch},
     collector::logs::HiddenLevels,
     description,
-    release::{InstalledPackage, Release},
+    host::Host,
+    release::Release,
     rendition::{self, RenderError},
-    settings::Settings,
-    storage::Storage,
 };
-
-/// The supervisor's file and the parts of the machine that it uses.
-#[derive(Clone, Copy)]
-pub struct Host<'a> {
-    pub settings: &'a Settings,
-    pub storage: &'a Storage,
-    pub reaper: &'a Reaper,
-}
 
 /// What a process of the agent runs. Equal launches need no restart.
 #[derive(Clone, PartialEq)]
@@ -67,18 +58,13 @@ pub enum AgentPhase {
     /// It has got the signal to reload, and may still be reading its files.
     Reloading,
     Ready,
-    /// It has been ready, but now refuses its files or fails its probe.
+    /// It has been ready, but now fails its probe.
     Troubled,
+    /// It has refused to reload, and runs other files than those of its launch.
+    Refusing,
 }
 
 impl Host<'_> {
-    pub fn executable(&self, package: Option<&InstalledPackage>) -> PathBuf {
-        match package {
-            Some(package) => self.storage.packages().join(&package.content_hash).join(&package.executable),
-            None => self.settings.agent.executable.clone(),
-        }
-    }
-
     /// Checks the policy, and writes the files. Returns `None` if the agent has no configuration.
     pub fn prepare(&self, release: &Release, uid: InstanceUid) -> Result<Option<Prepared>, PrepareError> {
         let identity = description::identity(uid, &self.settings.agent);
@@ -91,7 +77,7 @@ impl Host<'_> {
 
     /// Returns the launch with the files that a release has last run with, if they are still there.
     pub fn last_launch(&self, release: &Release) -> Option<Launch> {
-        let is_on_disk = !release.rendition.is_empty() && self.storage.rendition(&release.rendition).is_dir();
+        let is_on_disk = release.has_run() && self.storage.rendition(&release.rendition).is_dir();
         is_on_disk.then(|| Launch {
             executable: self.executable(release.package()),
             rendition: release.rendition.clone(),
@@ -142,7 +128,7 @@ impl Host<'_> {
         let is_listening = match agent.phase {
             AgentPhase::Starting => false,
             AgentPhase::Reloading => agent.watch.has_answered(),
-            AgentPhase::Ready | AgentPhase::Troubled => true,
+            AgentPhase::Ready | AgentPhase::Troubled | AgentPhase::Refusing => true,
         };
         if agent.process.has_exited() || !(agent.uses_link && is_listening && differs_only_in_files) {
             return false;

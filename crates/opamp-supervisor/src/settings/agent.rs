@@ -161,7 +161,14 @@ impl AgentSettings {
 
     /// Returns whether the agent has a configuration without the server.
     pub fn has_local_config(&self) -> bool {
-        self.sources.iter().any(|source| matches!(source, ConfigSource::Local(_)))
+        self.local_configs().next().is_some()
+    }
+
+    pub fn local_configs(&self) -> impl Iterator<Item = &str> {
+        self.sources.iter().filter_map(|source| match source {
+            ConfigSource::Local(content) => Some(content.as_str()),
+            ConfigSource::Remote => None,
+        })
     }
 }
 

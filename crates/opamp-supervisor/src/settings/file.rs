@@ -43,7 +43,7 @@ pub struct File {
     pub telemetry: TelemetrySection,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a map")]
 pub struct ServerSection {
     pub endpoint: String,
@@ -53,14 +53,14 @@ pub struct ServerSection {
     pub proxy: Option<ProxySection>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(untagged, expecting = "expected a text or a list of texts")]
 pub enum HeaderValues {
     One(Scalar),
     Many(Vec<Scalar>),
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a map")]
 pub struct TlsSection {
     pub ca_file: Option<PathBuf>,
@@ -77,7 +77,7 @@ pub struct TlsSection {
     pub insecure_skip_verify: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a map")]
 pub struct ProxySection {
     pub url: String,
@@ -160,7 +160,7 @@ pub struct LogsSection {
 }
 
 /// A text, which may be written as a number or a boolean, such as a port.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Scalar(pub String);
 
 impl<'de> Deserialize<'de> for Scalar {

@@ -18,7 +18,7 @@ use serde_json::Value;
 use tracing::Level;
 
 pub use self::agent::{AgentKind, AgentSettings, ConfigSource, Readiness, Reload};
-use self::file::{CapabilitiesSection, File, IGNORED_KEYS, PolicySection};
+use self::file::{CapabilitiesSection, File, IGNORED_KEYS, PolicySection, ServerSection};
 use crate::{collector::COMPONENT_KINDS, packages::PackageKey, policy::Policy, yaml};
 
 /// That of the official supervisor, so that the instance UID is found after a switch.
@@ -27,6 +27,7 @@ const DEFAULT_STORAGE: &str = "/var/lib/otelcol/supervisor";
 /// The supervisor's file, checked and with its defaults.
 pub struct Settings {
     pub server: ServerSettings,
+    server_section: ServerSection,
     pub capabilities: CapabilitySet,
     pub agent: AgentSettings,
     /// An absolute path.
@@ -75,6 +76,11 @@ impl Settings {
         })
     }
 
+    /// Returns the server's settings with what the files of certificates and keys contain now, if that is valid.
+    pub fn read_server_again(&self) -> Option<ServerSettings> {
+        server::settings(self.server_section.clone()).ok()
+    }
+
     fn from_document(mut document: Value) -> Result<Self, Fault> {
         let ignored_keys = IGNORED_KEYS.iter().copied().filter(|key| remove(&mut document, key)).collect();
         refuse_empty_lists_of_policy(&document)?;
@@ -82,6 +88,7 @@ impl Settings {
         text::expand(&mut document, "")?;
         let File { server, capabilities, agent, storage, policy, telemetry } = decode(document)?;
 
+        let server_section = server.clone();
         let server = server::settings(server)?;
         let package_keys = package_keys(&policy)?;
         let agent = AgentSettings::new(agent)?;
@@ -93,6 +100,7 @@ impl Settings {
         let log_level = telemetry.logs.level.map_or(Ok(Level::INFO), |level| level.parse());
         Ok(Self {
             server,
+            server_section,
             capabilities: capabilities_of(&capabilities, agent.kind, &package_keys)?,
             policy: policy_of(policy, agent.kind)?,
             agent,
@@ -199,6 +207,8 @@ fn capabilities_of(given: &CapabilitiesSection, kind: AgentKind, keys: &[Package
             set = capabilities.iter().copied().fold(set, CapabilitySet::with);
         }
     }
+    // A new destination restarts the collector, which the server may not do unless it is trusted with more.
+    let is_configured_remotely = set.has(C::AcceptsRemoteConfig);
     for (key, is_given, default, capability) in [
         (
             "accepts_other_connection_settings",
@@ -206,7 +216,7 @@ fn capabilities_of(given: &CapabilitiesSection, kind: AgentKind, keys: &[Package
             false,
             C::AcceptsOtherConnectionSettings,
         ),
-        ("reports_own_metrics", given.reports_own_metrics, true, C::ReportsOwnMetrics),
+        ("reports_own_metrics", given.reports_own_metrics, is_configured_remotely, C::ReportsOwnMetrics),
         ("reports_own_logs", given.reports_own_logs, false, C::ReportsOwnLogs),
         ("reports_own_traces", given.reports_own_traces, false, C::ReportsOwnTraces),
         ("reports_available_components", given.reports_available_components, false, C::ReportsAvailableComponents),

@@ -132,6 +132,40 @@ fn own_metrics_reach_a_backend_with_tls_beside_the_readers_of_the_user() {
 }
 
 #[test]
+fn own_metrics_do_not_take_the_default_port_from_another_process() {
+    // If this fails, another process has the port, which serves as well.
+    let _taken = TcpListener::bind("127.0.0.1:8888");
+    let mut site = Site::new();
+    let moved = "--config=yaml:service::telemetry::metrics::readers: [{pull: {exporter: {prometheus: {host: 127.0.0.1, port: 0}}}}]";
+    site.machine.file["agent"]["args"] = json!([moved, "--config={config}"]);
+    let _supervisor = site.machine.connect(&site.server);
+    let mut config = site.config("first");
+    config["service"]["telemetry"] = json!({});
+    site.apply(&config).unwrap();
+    let destination_endpoint = site.backend.url("/own/v1/metrics");
+    let own_metrics = Some(TelemetryConnectionSettings { destination_endpoint, ..Default::default() });
+
+    site.server.offer(&offers::settings(ConnectionSettingsOffers { own_metrics, ..Default::default() })).unwrap();
+
+    assert_eq!(site.route(), "first");
+}
+
+#[test]
+fn a_local_file_that_cannot_run_alone_does_not_fail_the_offers_before_the_configuration() {
+    let mut site = Site::new();
+    let part = site.machine.write("local.yaml", "processors: {batch: {}}");
+    site.machine.file["agent"]["config_files"] = json!([part]);
+    let _supervisor = site.machine.connect(&site.server);
+    let file = site.server.publish("otelcol", &fs::read(build("upgrade")).unwrap());
+
+    site.server.offer(&offers::package("0.150.0", file)).unwrap();
+    site.apply(&site.config("first")).unwrap();
+
+    assert_eq!(site.route(), "first");
+    assert!(site.runs_build("upgrade"));
+}
+
+#[test]
 fn own_logs_reach_a_backend_also_if_they_are_offered_before_the_configuration() {
     let mut site = Site::new();
     site.machine.file["capabilities"]["reports_own_logs"] = json!(true);

@@ -41,6 +41,38 @@ fn an_archive_upgrades_the_agent_and_an_empty_offer_undoes_it(scheme: Scheme) {
 }
 
 #[test]
+fn a_configuration_waits_for_the_package_of_the_same_message() {
+    let server = Server::start(Scheme::Ws);
+    let machine = Machine::new(&server);
+    let _supervisor = configure(&machine, &server);
+    let package = offers::package("2.0.0", server.publish("agent", shell_agent("2.0.0").as_bytes()));
+
+    server.send(&ServerToAgent { remote_config: offers::config("name=second").remote_config, ..package });
+
+    machine.await_run("second");
+    assert!(!machine.runs().iter().any(|run| run.name == "second" && run.version == "1.0.0"));
+}
+
+#[test]
+fn an_executable_that_has_changed_on_the_disk_is_not_run_but_fetched_again() {
+    let server = Server::start(Scheme::Ws);
+    let machine = Machine::new(&server);
+    let supervisor = configure(&machine, &server);
+    let package = offers::package("2.0.0", server.publish("agent", shell_agent("2.0.0").as_bytes()));
+    server.offer(&package).unwrap();
+    supervisor.stop();
+    let installed =
+        machine.files().into_iter().find(|file| file.starts_with(machine.storage()) && file.ends_with(AGENT));
+    std::fs::write(installed.unwrap(), shell_agent("6.6.6")).unwrap();
+
+    let _supervisor = machine.reconnect(&server);
+    assert_eq!(machine.await_run("first").version, "1.0.0");
+    server.offer(&package).unwrap();
+
+    assert_eq!(machine.await_run("first").version, "2.0.0");
+}
+
+#[test]
 fn a_wrong_signature_is_not_even_downloaded() {
     let server = Server::start(Scheme::Ws);
     let stranger = Server::start(Scheme::Ws);

@@ -2,7 +2,7 @@
 
 use std::{
     collections::VecDeque,
-    mem,
+    fmt, mem,
     time::{Duration, Instant},
 };
 
@@ -26,8 +26,8 @@ const OFFER_RATE: Rate = Rate { burst: 20, interval: Duration::from_secs(1) };
 /// Maximum number of custom messages that wait for the agent. Together they have at most [`MESSAGE_LIMIT`] bytes.
 const CUSTOM_LIMIT: usize = 1_024;
 
-/// Something that the agent should handle.
-#[derive(Clone, Debug, PartialEq)]
+/// Something that the agent should handle. `Debug` shows no offer and no custom message, because they contain secrets.
+#[derive(Clone, PartialEq)]
 pub enum Event {
     /// The server has accepted a new connection.
     Connected,
@@ -45,7 +45,7 @@ pub enum Event {
     /// Store these settings, try those for OpAMP, and report the outcome. The offer has only the sections that the
     /// agent's capabilities accept.
     ConnectionSettings(Box<ConnectionSettingsOffers>),
-    /// The result of a trial of settings. After a failure, the client uses the previous settings again.
+    /// The result of a trial of settings. After a failure, the client is connected with the way back.
     SettingsTried(Result<(), ConnectionFailure>),
     /// The server has refused the certificate request, in these words (CSR-07).
     CertificateRefused(String),
@@ -57,6 +57,26 @@ pub enum Event {
     CustomMessage(CustomMessage),
     /// The server could not process a message, in these words. The client does not send it again (ERR-04).
     ServerError(String),
+}
+
+impl fmt::Debug for Event {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Connected => write!(formatter, "Connected"),
+            Self::ConnectionFailed { failure, failures } => {
+                write!(formatter, "ConnectionFailed({failure}, {failures})")
+            }
+            Self::InstanceUid(uid) => write!(formatter, "InstanceUid({uid})"),
+            Self::RemoteConfig(offer) => write!(formatter, "RemoteConfig({})", hex::encode(&offer.config_hash)),
+            Self::ConnectionSettings(offer) => write!(formatter, "ConnectionSettings({})", hex::encode(&offer.hash)),
+            Self::SettingsTried(result) => write!(formatter, "SettingsTried({result:?})"),
+            Self::CertificateRefused(words) => write!(formatter, "CertificateRefused({words:?})"),
+            Self::Packages(offer) => write!(formatter, "Packages({})", hex::encode(&offer.all_packages_hash)),
+            Self::Restart => write!(formatter, "Restart"),
+            Self::CustomMessage(message) => write!(formatter, "CustomMessage({:?})", message.capability),
+            Self::ServerError(words) => write!(formatter, "ServerError({words:?})"),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -136,7 +156,7 @@ pub(super) struct OfferSlot {
 }
 
 impl OfferSlot {
-    /// Stores an offer. Returns `false` if the agent is already working on it (S2A-02).
+    /// Stores an offer, unless the agent is already working on it. Returns whether its hash is new (S2A-02).
     pub fn put(&mut self, hash: &[u8], offer: Event, now: Instant) -> bool {
         // Without hashes, two offers cannot be told apart.
         let is_repeat = !hash.is_empty() && self.hash.as_deref() == Some(hash);
@@ -156,7 +176,7 @@ impl OfferSlot {
         self.finished_at = None;
         let has_token_at = self.deliveries.empty_until(OFFER_RATE, now).unwrap_or(now);
         self.waiting = Some((offer, not_before.max(has_token_at)));
-        true
+        !is_repeat
     }
 
     /// Returns whether another offer has arrived after the one with this hash.

@@ -8,7 +8,7 @@ use crate::time::retry_delay;
 
 /// The delay after the first failure, and the longest one, before jitter (CONN-03).
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
-pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The longest delay that a server can demand. A wrong value must not cut the agent off for good.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60 * 60);
@@ -67,12 +67,12 @@ impl Open {
 
 /// Counts what has gone wrong in a row, and derives the delays from it.
 #[derive(Default)]
-pub(super) struct Patience {
+pub(super) struct Backoff {
     failures: u32,
     timeouts: u32,
 }
 
-impl Patience {
+impl Backoff {
     /// Returns the number of connections in a row that were never stable.
     pub fn failures(&self) -> u32 {
         self.failures

@@ -31,7 +31,7 @@ pub use self::{
 };
 use self::{
     inbox::Inbox,
-    link::{Link, Open, Patience},
+    link::{Backoff, Link, Open},
     status::Reports,
 };
 use crate::{
@@ -49,7 +49,7 @@ pub const MESSAGE_LIMIT: usize = 64 << 20;
 /// Maximum number of custom messages that wait to be sent.
 const OUTGOING_CUSTOM_LIMIT: usize = 64;
 
-/// How many connections with new settings may fail before the session returns to the previous settings.
+/// How many connections with the preferred settings may fail before the way back gets its first turn.
 const TRIAL_ATTEMPTS: u32 = 3;
 
 /// A server that asks for something in each reply gets no more messages than this.
@@ -93,7 +93,7 @@ pub struct ClientSession {
     settings: ServerSettings,
     trial: Option<Trial>,
     link: Link,
-    patience: Patience,
+    backoff: Backoff,
     sends: TokenBucket,
     reports: Reports,
     inbox: Inbox,
@@ -105,9 +105,13 @@ pub struct ClientSession {
     random: SmallRng,
 }
 
-/// New settings are in use, but the server has not answered yet (CON-09).
-struct Trial {
-    previous: ServerSettings,
+/// The session takes turns between two settings, until the server answers to one (CON-09, CON-11). The way back gets
+/// its turn only right after the preferred settings have failed, so an outage of the server does not fail those.
+enum Trial {
+    /// The preferred settings are in use.
+    OfPreferred { way_back: ServerSettings },
+    /// The way back is in use, after this failure of the preferred settings.
+    OfWayBack { preferred: ServerSettings, failure: ConnectionFailure },
 }
 
 /// A request that has got neither a certificate nor a refusal. Each new connection repeats it.
@@ -129,7 +133,7 @@ impl ClientSession {
             settings,
             trial: None,
             link: Link::Waiting { until: now },
-            patience: Patience::default(),
+            backoff: Backoff::default(),
             sends: TokenBucket::default(),
             reports: Reports::new(status),
             inbox: Inbox::default(),
@@ -217,8 +221,8 @@ impl ClientSession {
         Ok(())
     }
 
-    /// Connects with other settings, and returns to the current ones if that fails (CON-09, CON-11). The result is an
-    /// [`Event::SettingsTried`]. A call during a trial replaces that trial, which then has no result.
+    /// Connects with other settings, and returns to the current ones if only those work (CON-09, CON-11). The result is
+    /// an [`Event::SettingsTried`]. A call during a trial replaces that trial, which then has no result.
     pub fn try_settings(&mut self, settings: ServerSettings, now: Instant) {
         if matches!(self.link, Link::Finished) {
             return;
@@ -231,9 +235,23 @@ impl ClientSession {
         }
         self.close();
         let current = std::mem::replace(&mut self.settings, settings);
-        self.trial.get_or_insert(Trial { previous: current });
-        self.patience = Patience::default();
+        let way_back = match self.trial.take() {
+            Some(Trial::OfPreferred { way_back }) => way_back,
+            Some(Trial::OfWayBack { .. }) | None => current,
+        };
+        self.trial = Some(Trial::OfPreferred { way_back });
+        self.backoff = Backoff::default();
         self.link = Link::Waiting { until: now };
+    }
+
+    /// Puts settings that keep failing on trial, with this way back. It replaces the way back of a trial. Returns `false`,
+    /// and does nothing, unless the session is waiting to connect with its preferred settings.
+    pub fn fall_back_to(&mut self, way_back: ServerSettings) -> bool {
+        if !matches!(self.link, Link::Waiting { .. }) || matches!(self.trial, Some(Trial::OfWayBack { .. })) {
+            return false;
+        }
+        self.trial = Some(Trial::OfPreferred { way_back });
+        true
     }
 
     /// Says goodbye, and ends the session (A2S-07, CONN-04).
@@ -248,7 +266,15 @@ impl ClientSession {
 
     /// Returns the next event for the agent.
     pub fn poll_event(&mut self, now: Instant) -> Option<Event> {
-        self.inbox.take(now)
+        let event = self.inbox.take(now)?;
+        // An offer that is repeated keeps its outcome until now.
+        if let Event::RemoteConfig(offer) = &event {
+            self.reports.set_remote_config(&offer.config_hash, None);
+        }
+        if let Event::ConnectionSettings(offer) = &event {
+            self.reports.set_connection_settings(&offer.hash, None);
+        }
+        Some(event)
     }
 
     /// Returns when [`Self::poll_event`] has an event although nothing has arrived.
@@ -285,45 +311,51 @@ impl ClientSession {
             Link::Open(open) => open,
         };
         if open.is_awaiting_answer {
-            return Some(open.last_sent + self.patience.answer_timeout());
+            return Some(open.last_sent + self.backoff.answer_timeout());
         }
         if open.is_new || self.has_news() {
             return Some(self.sends.empty_until(SEND_RATE, open.last_sent).unwrap_or(open.last_sent));
         }
         let heartbeat = self.settings.heartbeat(self.reports.status().capabilities).map(|every| open.last_sent + every);
         let full_report = self.reports.full_report_deadline();
-        heartbeat.into_iter().chain(full_report).min()
+        [heartbeat, full_report].into_iter().flatten().min()
     }
 
     /// Handles a connection that could not be opened, or has ended. Does nothing without a connection.
     pub fn connection_failed(&mut self, failure: ConnectionFailure, now: Instant) {
         let Link::Open(open) = &self.link else { return };
-        self.patience.count_failure(&failure, open.established_at, now);
-        let mut delay = self.patience.delay(&failure, &mut self.random);
+        self.backoff.count_failure(&failure, open.established_at, now);
+        let mut delay = self.backoff.delay(&failure, &mut self.random);
         if matches!(failure, ConnectionFailure::Busy { .. }) {
             self.close();
         } else {
             self.closing.push_back(Action::Close);
         }
-        if self.trial.is_none() {
-            self.inbox.connection_failed(failure, self.patience.failures());
-        } else if self.patience.failures() >= TRIAL_ATTEMPTS {
-            self.end_trial(Err(failure));
-            delay = Duration::ZERO;
-        } else {
-            // A server at a wrong endpoint must not keep the agent from the right one for long.
-            delay = delay.min(link::MAX_BACKOFF);
+        match self.trial.take() {
+            Some(Trial::OfPreferred { way_back }) if self.is_turn_of(&way_back, &failure) => {
+                let preferred = std::mem::replace(&mut self.settings, way_back);
+                self.trial = Some(Trial::OfWayBack { preferred, failure: failure.clone() });
+                delay = Duration::ZERO;
+            }
+            Some(Trial::OfWayBack { preferred, .. }) => {
+                self.trial = Some(Trial::OfPreferred { way_back: std::mem::replace(&mut self.settings, preferred) });
+            }
+            unchanged @ (Some(Trial::OfPreferred { .. }) | None) => self.trial = unchanged,
         }
+        self.inbox.connection_failed(failure, self.backoff.failures());
         self.link = Link::Waiting { until: now + delay };
     }
 
-    fn end_trial(&mut self, result: Result<(), ConnectionFailure>) {
-        let Some(Trial { previous }) = self.trial.take() else { return };
-        if result.is_err() {
-            self.settings = previous;
-            self.patience = Patience::default();
+    /// Returns whether the way back is next, after this failure of the preferred settings.
+    fn is_turn_of(&self, way_back: &ServerSettings, failure: &ConnectionFailure) -> bool {
+        match failure {
+            // A busy server must be left alone. One at a wrong endpoint must not keep the agent from the right one.
+            ConnectionFailure::Busy { .. } if way_back.endpoint == self.settings.endpoint => false,
+            ConnectionFailure::Busy { retry_after: Some(_) } | ConnectionFailure::NoAnswer => true,
+            ConnectionFailure::Busy { retry_after: None }
+            | ConnectionFailure::Refused(_)
+            | ConnectionFailure::Broken(_) => self.backoff.failures() >= TRIAL_ATTEMPTS,
         }
-        self.inbox.settings_tried(result);
     }
 
     /// Each connection begins with the whole status. So no part is lost with a connection, or with the server's memory.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::{ClientSession, ConnectionFailure, Event, link::Link};
+use super::{ClientSession, ConnectionFailure, Event, Trial, link::Link};
 use crate::{
     InstanceUid,
     capabilities::CapabilitySet,
@@ -79,7 +79,11 @@ impl ClientSession {
             return;
         }
         open.established_at = Some(now);
-        self.end_trial(Ok(()));
+        match self.trial.take() {
+            Some(Trial::OfPreferred { .. }) => self.inbox.settings_tried(Ok(())),
+            Some(Trial::OfWayBack { failure, .. }) => self.inbox.settings_tried(Err(failure)),
+            None => {}
+        }
         self.inbox.notify(Event::Connected);
     }
 

@@ -55,6 +55,9 @@ pub enum SettingsError {
     /// The offer has a certificate without a key, and the agent has not added its own (CSR-06).
     #[error("the agent has no private key for the offered certificate")]
     KeyMissing,
+    /// The offer would send the agent's credentials to a server that is not verified.
+    #[error("the offer turns off TLS or its verification, which the agent's own settings have on")]
+    Insecure,
 }
 
 impl ServerSettings {
@@ -92,7 +95,8 @@ impl ServerSettings {
     /// Returns these settings as an offer changes them.
     ///
     /// The offer replaces endpoint, headers, certificate and interval (CON-18), and TLS and proxy if it has them (CON-22,
-    /// CON-23). An offer without any credential keeps the token and the headers: it could not work otherwise.
+    /// CON-23). An offer without any credential keeps those of these settings: it could not work otherwise. So call
+    /// this on the agent's own settings, and not on the result of an earlier offer.
     pub fn with_offer(&self, offer: &OpAmpConnectionSettings) -> Result<Self, SettingsError> {
         if offer.certificate.as_ref().is_some_and(|certificate| certificate.private_key.is_empty()) {
             return Err(SettingsError::KeyMissing);
@@ -108,11 +112,15 @@ impl ServerSettings {
             heartbeat_interval: Duration::from_secs(offer.heartbeat_interval_seconds),
         };
         settings.transport()?;
+        if self.is_secure() && !settings.is_secure() {
+            return Err(SettingsError::Insecure);
+        }
         let is_offered = |name: &str| settings.headers.iter().any(|header| header.key.eq_ignore_ascii_case(name));
         if settings.certificate.is_none() && !is_offered("authorization") {
             let kept: Vec<_> = self.headers.iter().filter(|header| !is_offered(&header.key)).cloned().collect();
             settings.headers.extend(kept);
             settings.token_file.clone_from(&self.token_file);
+            settings.certificate.clone_from(&self.certificate);
         }
         Ok(settings)
     }

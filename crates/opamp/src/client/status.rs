@@ -1,9 +1,14 @@
 //! The agent's status, and which parts of it the server does not have yet.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
+use prost::Message as _;
 
+use super::MESSAGE_LIMIT;
 use crate::{
     capabilities::CapabilitySet,
     messages::{
@@ -26,7 +31,7 @@ pub struct AgentStatus {
     pub description: AgentDescription,
     /// The agent's health.
     pub health: Option<ComponentHealth>,
-    /// The configuration that the agent runs.
+    /// The configuration that the agent runs. It is not sent if it has more than 32 MiB.
     pub effective_config: Option<EffectiveConfig>,
     /// The agent's components, and their hash. The components are sent only if the server asks (CMPN-02).
     pub available_components: Option<AvailableComponents>,
@@ -61,31 +66,38 @@ pub(super) struct Reports {
     remote_config: RemoteConfigStatus,
     connection_settings: ConnectionSettingsStatus,
     packages: PackageStatuses,
-    /// One bit for each [`Part`].
-    unsent: u16,
+    unsent: BTreeSet<Part>,
     /// The parts that the server has asked for, and when they may go.
-    requested: Option<(u16, Instant)>,
+    requested: Option<(BTreeSet<Part>, Instant)>,
     requests: TokenBucket,
     /// Zero until the server has announced its capabilities on this connection.
     server_capabilities: u64,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
 enum Part {
-    Capabilities = 1,
-    Description = 1 << 1,
-    Health = 1 << 2,
-    EffectiveConfig = 1 << 3,
-    RemoteConfig = 1 << 4,
-    ConnectionSettings = 1 << 5,
-    Packages = 1 << 6,
-    CustomCapabilities = 1 << 7,
-    ComponentsHash = 1 << 8,
-    /// Not part of a full report (AMB-37).
-    Components = 1 << 9,
+    Description,
+    Health,
+    EffectiveConfig,
+    RemoteConfig,
+    ConnectionSettings,
+    Packages,
+    CustomCapabilities,
+    ComponentsHash,
+    Components,
 }
 
-const FULL_REPORT: u16 = Part::Components as u16 - 1;
+/// All parts but the components themselves (AMB-37).
+const FULL_REPORT: &[Part] = &[
+    Part::Description,
+    Part::Health,
+    Part::EffectiveConfig,
+    Part::RemoteConfig,
+    Part::ConnectionSettings,
+    Part::Packages,
+    Part::CustomCapabilities,
+    Part::ComponentsHash,
+];
 
 impl Reports {
     /// The empty results tell a server that the agent has had no offer yet (AMB-01).
@@ -95,7 +107,7 @@ impl Reports {
             remote_config: RemoteConfigStatus::default(),
             connection_settings: ConnectionSettingsStatus::default(),
             packages: PackageStatuses::default(),
-            unsent: 0,
+            unsent: BTreeSet::new(),
             requested: None,
             requests: TokenBucket::default(),
             server_capabilities: 0,
@@ -120,14 +132,14 @@ impl Reports {
         for (differs, parts) in [
             // A new capability can announce any part.
             (*capabilities != before.capabilities, FULL_REPORT),
-            (*description != before.description, Part::Description as u16),
-            (*health != before.health, Part::Health as u16),
-            (*effective_config != before.effective_config, Part::EffectiveConfig as u16),
-            (*available_components != before.available_components, Part::ComponentsHash as u16),
-            (*custom_capabilities != before.custom_capabilities, Part::CustomCapabilities as u16),
+            (*description != before.description, &[Part::Description]),
+            (*health != before.health, &[Part::Health]),
+            (*effective_config != before.effective_config, &[Part::EffectiveConfig]),
+            (*available_components != before.available_components, &[Part::ComponentsHash]),
+            (*custom_capabilities != before.custom_capabilities, &[Part::CustomCapabilities]),
         ] {
             if differs {
-                self.unsent |= parts;
+                self.unsent.extend(parts);
             }
         }
     }
@@ -143,7 +155,7 @@ impl Reports {
         let new = RemoteConfigStatus { last_remote_config_hash, status: status.into(), error_message };
         if new != self.remote_config {
             self.remote_config = new;
-            self.unsent |= Part::RemoteConfig as u16;
+            self.unsent.insert(Part::RemoteConfig);
         }
     }
 
@@ -158,18 +170,18 @@ impl Reports {
         let new = ConnectionSettingsStatus { last_connection_settings_hash, status: status.into(), error_message };
         if new != self.connection_settings {
             self.connection_settings = new;
-            self.unsent |= Part::ConnectionSettings as u16;
+            self.unsent.insert(Part::ConnectionSettings);
         }
     }
 
     pub fn set_packages(&mut self, statuses: PackageStatuses) {
         self.packages = statuses;
-        self.unsent |= Part::Packages as u16;
+        self.unsent.insert(Part::Packages);
     }
 
     /// The next connection may lead to another server, with other capabilities.
     pub fn begin_connection(&mut self) {
-        self.unsent = FULL_REPORT;
+        self.unsent = FULL_REPORT.iter().copied().collect();
         self.requested = None;
         self.server_capabilities = 0;
     }
@@ -184,7 +196,7 @@ impl Reports {
             (ServerCapabilities::AcceptsPackagesStatus, Part::Packages),
         ] {
             if !self.server_has(capability) && capabilities & capability as u64 != 0 {
-                self.unsent |= part as u16;
+                self.unsent.insert(part);
             }
         }
         self.server_capabilities = capabilities;
@@ -200,35 +212,35 @@ impl Reports {
     }
 
     pub fn request_components(&mut self, now: Instant) {
-        self.request(Part::Components as u16, now);
+        self.request(&[Part::Components], now);
     }
 
-    fn request(&mut self, parts: u16, now: Instant) {
-        let (requested, _) =
-            self.requested.get_or_insert_with(|| (0, self.requests.take(1, FULL_REPORT_RATE, now).unwrap_or(now)));
-        *requested |= parts;
+    fn request(&mut self, parts: &[Part], now: Instant) {
+        let first = || (BTreeSet::new(), self.requests.take(1, FULL_REPORT_RATE, now).unwrap_or(now));
+        let (requested, _) = self.requested.get_or_insert_with(first);
+        requested.extend(parts);
     }
 
     /// Returns when the parts that the server has asked for may go.
     pub fn full_report_deadline(&self) -> Option<Instant> {
-        self.requested.map(|(_, at)| at)
+        self.requested.as_ref().map(|(_, at)| *at)
     }
 
     /// Adds the parts that the server has asked for to the next message, if their time has come.
     pub fn release_full_report(&mut self, now: Instant) {
         if let Some((parts, _)) = self.requested.take_if(|(_, at)| *at <= now) {
-            self.unsent |= parts;
+            self.unsent.extend(parts);
         }
     }
 
     pub fn has_news(&self) -> bool {
-        self.unsent & self.announced_parts() != 0
+        self.unsent.iter().any(|part| self.is_wanted(*part))
     }
 
     /// Returns a message with the capabilities and the parts that have changed, each of them whole (CMP-03).
     pub fn take_news(&mut self) -> AgentToServer {
-        let news = std::mem::take(&mut self.unsent) & self.announced_parts();
-        let is_new = |part: Part| news & part as u16 != 0;
+        let news = std::mem::take(&mut self.unsent);
+        let is_new = |part| news.contains(&part) && self.is_wanted(part);
         let status = &self.status;
         let available_components = match &status.available_components {
             Some(components) if is_new(Part::Components) => Some(components.clone()),
@@ -241,7 +253,7 @@ impl Reports {
             capabilities: status.capabilities.with(Capability::ReportsStatus).bits(),
             agent_description: is_new(Part::Description).then(|| status.description.clone()),
             health: is_new(Part::Health).then(|| status.health.clone()).flatten(),
-            effective_config: is_new(Part::EffectiveConfig).then(|| status.effective_config.clone()).flatten(),
+            effective_config: is_new(Part::EffectiveConfig).then(|| self.effective_config()).flatten(),
             remote_config_status: is_new(Part::RemoteConfig).then(|| self.remote_config.clone()),
             connection_settings_status: is_new(Part::ConnectionSettings).then(|| self.connection_settings.clone()),
             package_statuses: is_new(Part::Packages).then(|| self.packages.clone()),
@@ -252,23 +264,27 @@ impl Reports {
         }
     }
 
-    /// Returns the parts that the agent announces and the server accepts.
-    fn announced_parts(&self) -> u16 {
+    /// One that is too large is left out. It would fail each connection, and no offer could replace it.
+    fn effective_config(&self) -> Option<EffectiveConfig> {
+        let config = self.status.effective_config.as_ref()?;
+        (config.encoded_len() <= MESSAGE_LIMIT / 2).then(|| config.clone())
+    }
+
+    /// Returns whether the agent announces a part, and the server accepts it.
+    fn is_wanted(&self, part: Part) -> bool {
         let has = |capability| self.status.capabilities.has(capability);
-        let accepts_effective_config = self.server_has(ServerCapabilities::AcceptsEffectiveConfig);
-        let accepts_packages = self.server_has(ServerCapabilities::AcceptsPackagesStatus);
-        let parts = [
-            (Part::Capabilities, true),
-            (Part::Description, true),
-            (Part::CustomCapabilities, true),
-            (Part::Health, has(Capability::ReportsHealth)),
-            (Part::EffectiveConfig, has(Capability::ReportsEffectiveConfig) && accepts_effective_config),
-            (Part::RemoteConfig, has(Capability::ReportsRemoteConfig)),
-            (Part::ConnectionSettings, has(Capability::ReportsConnectionSettingsStatus)),
-            (Part::Packages, has(Capability::ReportsPackageStatuses) && accepts_packages),
-            (Part::ComponentsHash, has(Capability::ReportsAvailableComponents)),
-            (Part::Components, has(Capability::ReportsAvailableComponents)),
-        ];
-        parts.into_iter().filter(|(_, is_announced)| *is_announced).map(|(part, _)| part as u16).sum()
+        match part {
+            Part::Description | Part::CustomCapabilities => true,
+            Part::Health => has(Capability::ReportsHealth),
+            Part::RemoteConfig => has(Capability::ReportsRemoteConfig),
+            Part::ConnectionSettings => has(Capability::ReportsConnectionSettingsStatus),
+            Part::ComponentsHash | Part::Components => has(Capability::ReportsAvailableComponents),
+            Part::EffectiveConfig => {
+                has(Capability::ReportsEffectiveConfig) && self.server_has(ServerCapabilities::AcceptsEffectiveConfig)
+            }
+            Part::Packages => {
+                has(Capability::ReportsPackageStatuses) && self.server_has(ServerCapabilities::AcceptsPackagesStatus)
+            }
+        }
     }
 }

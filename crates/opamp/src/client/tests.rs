@@ -180,6 +180,16 @@ fn parts_that_the_server_does_not_accept_wait_until_it_does() {
 }
 
 #[test]
+fn effective_configuration_that_is_too_large_does_not_block_the_other_parts() {
+    let mut dialogue = Dialogue::new("ws://first", ALL_CAPABILITIES);
+    let file = crate::messages::AgentConfigFile { body: vec![0; MESSAGE_LIMIT].into(), ..<_>::default() };
+    let config_map = Some(crate::messages::AgentConfigMap { config_map: [(String::new(), file)].into() });
+    dialogue.session.update(|status| status.effective_config = Some(EffectiveConfig { config_map }));
+    let (_, first) = dialogue.connects();
+    assert!(first.effective_config.is_none() && first.health.is_some());
+}
+
+#[test]
 fn flags_get_the_full_state_and_the_components() {
     let mut dialogue = Dialogue::websocket();
     dialogue.answer(flags(1));
@@ -368,6 +378,7 @@ fn repeated_offer_reaches_the_agent_after_growing_pauses() {
         dialogue.session.report_remote_config(b"a", &Outcome::Failed("typo".into()), dialogue.now);
         dialogue.answer(offering("a"));
         assert_eq!(dialogue.events(), []);
+        assert_eq!(dialogue.exchange().remote_config_status.unwrap().status(), RemoteConfigStatuses::Failed);
         dialogue.now += pause * SECOND;
         assert_eq!(dialogue.session.event_deadline(), Some(dialogue.now));
         assert_eq!(dialogue.events().len(), 1);
@@ -431,36 +442,85 @@ fn begin_trial(dialogue: &mut Dialogue) {
     assert_eq!(dialogue.action(), Some(Action::Close));
 }
 
+/// Lets the next connections fail. Returns their endpoints, and whether each began without a delay.
+fn fail_connections(dialogue: &mut Dialogue, count: usize, failure: &ConnectionFailure) -> Vec<(String, bool)> {
+    let mut fail = |_| {
+        let is_at_once = dialogue.wait().is_zero();
+        let (endpoint, _) = dialogue.connects();
+        dialogue.fail(failure.clone());
+        (endpoint, is_at_once)
+    };
+    (0..count).map(&mut fail).collect()
+}
+
+/// Lets the server answer the next connection. Returns its endpoint, and the result of the trial.
+fn accept_connection(dialogue: &mut Dialogue) -> (String, Result<(), ConnectionFailure>) {
+    assert!(!dialogue.events().iter().any(|event| matches!(event, Event::SettingsTried(_))));
+    dialogue.wait();
+    let (endpoint, _) = dialogue.connects();
+    dialogue.answer(ServerToAgent::default());
+    let [Event::SettingsTried(result), Event::Connected] = &dialogue.events()[..] else { panic!("no result") };
+    (endpoint, result.clone())
+}
+
 #[test]
 fn new_settings_are_kept_when_the_server_answers() {
     let mut dialogue = Dialogue::websocket();
     begin_trial(&mut dialogue);
-    assert_eq!(dialogue.connects().0, "ws://second");
-    assert_eq!(dialogue.events(), []);
-    dialogue.answer(ServerToAgent::default());
-    assert_eq!(dialogue.events(), [Event::SettingsTried(Ok(())), Event::Connected]);
-    for _ in 0..5 {
-        dialogue.fail(broken());
-        dialogue.wait();
-        assert_eq!(dialogue.connects().0, "ws://second");
+    assert_eq!(accept_connection(&mut dialogue), ("ws://second".into(), Ok(())));
+    dialogue.fail(broken());
+    assert!(fail_connections(&mut dialogue, 5, &broken()).iter().all(|(endpoint, _)| endpoint == "ws://second"));
+}
+
+#[test]
+fn previous_settings_return_when_only_they_work() {
+    let busy = ConnectionFailure::Busy { retry_after: Some(3_600 * SECOND) };
+    for (failure, attempts) in [(broken(), 3), (ConnectionFailure::NoAnswer, 1), (busy, 1)] {
+        let mut dialogue = Dialogue::websocket();
+        begin_trial(&mut dialogue);
+        fail_connections(&mut dialogue, attempts, &failure);
+        assert!(dialogue.wait().is_zero());
+        assert_eq!(accept_connection(&mut dialogue), ("ws://first".into(), Err(failure)));
     }
 }
 
 #[test]
-fn previous_settings_return_after_three_failures() {
+fn outage_during_a_trial_does_not_fail_the_new_settings() {
     let mut dialogue = Dialogue::websocket();
     begin_trial(&mut dialogue);
-    assert_eq!(dialogue.connects().0, "ws://second");
-    dialogue.fail(ConnectionFailure::Busy { retry_after: Some(3_600 * SECOND) });
-    assert_eq!(dialogue.wait(), 60 * SECOND);
+    let attempts = fail_connections(&mut dialogue, 8, &broken());
+    let round = [("ws://first".to_owned(), true), ("ws://second".to_owned(), false)];
+    assert_eq!(attempts[3..7], [round.clone(), round].concat());
+    assert_eq!(accept_connection(&mut dialogue), ("ws://second".into(), Ok(())));
+}
+
+#[test]
+fn error_as_the_first_answer_does_not_pass_a_trial() {
+    let mut dialogue = Dialogue::websocket();
+    begin_trial(&mut dialogue);
     dialogue.connects();
     dialogue.answer(error(ServerErrorResponseType::BadRequest, None));
     assert_eq!(dialogue.action(), Some(Action::Close));
-    dialogue.wait();
-    dialogue.connects();
+}
+
+#[test]
+fn settings_that_stop_working_get_a_way_back() {
+    let mut dialogue = Dialogue::websocket();
+    assert!(!dialogue.session.fall_back_to(ServerSettings::new("ws://spare")), "they work");
     dialogue.fail(broken());
-    assert_eq!(dialogue.events(), [Event::SettingsTried(Err(broken()))]);
-    assert_eq!(dialogue.connects().0, "ws://first");
+    assert!(dialogue.session.fall_back_to(ServerSettings::new("ws://spare")));
+    fail_connections(&mut dialogue, 2, &broken());
+    assert_eq!(accept_connection(&mut dialogue), ("ws://spare".into(), Err(broken())));
+}
+
+#[test]
+fn offer_cannot_turn_off_tls() {
+    let plain = OpAmpConnectionSettings { destination_endpoint: "ws://offered".into(), ..<_>::default() };
+    let tls = Some(TlsConnectionSettings { insecure_skip_verify: true, ..<_>::default() });
+    let unverified = OpAmpConnectionSettings { destination_endpoint: "wss://offered".into(), tls, ..<_>::default() };
+    for offer in [plain, unverified] {
+        assert_eq!(ServerSettings::new("wss://own").with_offer(&offer), Err(SettingsError::Insecure));
+    }
 }
 
 #[test]
