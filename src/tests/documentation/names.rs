@@ -16,13 +16,17 @@ pub(super) fn all_tests() -> BTreeSet<String> {
 fn module_of(file: &Path) -> String {
     let relative = file.strip_prefix(root()).unwrap().with_extension("");
     let names = relative.iter().skip(1).map(|name| name.to_str().unwrap().replace('-', "_"));
-    let names: Vec<_> = names.filter(|name| name != "src").collect();
+    let mut names: Vec<_> = names.filter(|name| name != "src").collect();
+    // A crate's integration tests are named after their binary, like those in `tests/`.
+    if relative.starts_with("crates") && relative.iter().nth(2).is_some_and(|folder| folder == "tests") {
+        names.drain(..2);
+    }
     let end = names.len() - usize::from(["mod", "main", "lib"].contains(&names.last().unwrap().as_str()));
     names[..end].join("::")
 }
 
-/// Returns the functions after `#[test]` and `#[tokio::test]`, inside and outside of unindented `mod name { … }`
-/// blocks.
+/// Returns the functions after `#[test]`, `#[tokio::test]` and `over!`, inside and outside of unindented
+/// `mod name { … }` blocks.
 fn tests_in(text: &str, module: &str) -> Vec<String> {
     let (mut tests, mut inner, mut is_test) = (Vec::new(), None, false);
     for line in text.lines() {
@@ -32,7 +36,7 @@ fn tests_in(text: &str, module: &str) -> Vec<String> {
             inner = None;
         }
         let line = line.trim_start();
-        is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
+        is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test") || line.starts_with("over!(");
         let function = line.strip_prefix("async ").unwrap_or(line).strip_prefix("fn ");
         if let Some(name) = function.and_then(|rest| rest.split('(').next())
             && std::mem::take(&mut is_test)
