@@ -39,7 +39,8 @@ impl Promises {
         match rollout.phase {
             RolloutPhase::Progressing => {
                 let waits_for_user = ["Paused", "FailedInOtherFleets", "RevisionNotFound"].contains(&reason);
-                ensure!(waits_for_user, "the rollout in {name} does not end");
+                let is_frozen = reason == "Frozen" && fleet.is_held();
+                ensure!(waits_for_user || is_frozen, "the rollout in {name} does not end");
                 Ok(())
             }
             RolloutPhase::Halted => Ok(()),
