@@ -288,14 +288,16 @@ impl Releases {
         Some(left)
     }
 
-    /// Gives up a release that has no files. Without an earlier one, only the part that may be the cause goes.
-    pub fn discard(&mut self) -> Option<Release> {
-        if let Some(previous) = self.earlier.pop() {
-            return Some(std::mem::replace(&mut self.current, previous));
+    /// Gives up a release that has no files, and returns it. Without another one, only the part that is the cause goes.
+    pub fn discard(&mut self, cause: ChangeKind) -> Option<Release> {
+        if let Some(other) = self.earlier.pop().or_else(|| self.later.pop()) {
+            return Some(std::mem::replace(&mut self.current, other));
         }
         let given_up = self.current.clone();
-        if self.current.config.take().is_none() {
-            self.current.destinations.take()?;
+        match cause {
+            ChangeKind::Config => drop(self.current.config.take()?),
+            ChangeKind::Packages => drop(self.current.packages.take()?),
+            ChangeKind::Destinations => drop(self.current.destinations.take()?),
         }
         self.current.rendition.clear();
         Some(given_up)

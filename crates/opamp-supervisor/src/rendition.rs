@@ -79,6 +79,10 @@ pub fn render(
     identity: &BTreeMap<String, String>,
 ) -> Result<Option<Rendition>, RenderError> {
     if release.config.is_none() && !settings.agent.has_local_config() {
+        // Destinations that cannot be used would fail each configuration that comes later.
+        if settings.agent.kind == AgentKind::Collector {
+            render_collector(&BTreeMap::new(), release, settings, identity)?;
+        }
         return Ok(None);
     }
     let no_files = BTreeMap::new();
@@ -307,7 +311,8 @@ mod tests {
         let other_settings = [("path".into(), "/etc/cron.d/job".into())].into();
         let other_connections = [("file".into(), OtherConnectionSettings { other_settings, ..<_>::default() })].into();
         let destinations = Some(ConnectionSettingsOffers { other_connections, ..<_>::default() });
-        let error = render_with("policy: {directories: []}", &Release { destinations, ..release(&[]) }).err().unwrap();
+        let error =
+            render_with("policy: {directories: []}", &Release { destinations, ..Release::default() }).err().unwrap();
         assert!(error.starts_with("the path /etc/cron.d/job is not inside policy.directories"), "{error}");
     }
 

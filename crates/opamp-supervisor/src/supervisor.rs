@@ -158,10 +158,11 @@ impl<'a> Supervisor<'a> {
                 self.connection.follow_instance_uid();
                 self.runner.follow_instance_uid();
             }
-            Event::ConnectionSettings(offer) => match self.connection.receive(*offer) {
-                Some(destinations) => self.runner.offer(Change::Destinations(Box::new(destinations))),
-                None => self.runner.withdraw(ChangeKind::Destinations),
-            },
+            Event::ConnectionSettings(offer) => {
+                if let Some(destinations) = self.connection.receive(*offer) {
+                    self.runner.offer(Change::Destinations(Box::new(destinations)));
+                }
+            }
             Event::Packages(offer) => match self.installer.receive(offer, self.runner.releases()) {
                 Some(packages) => self.runner.offer(Change::Packages(packages)),
                 None => self.runner.withdraw(ChangeKind::Packages),

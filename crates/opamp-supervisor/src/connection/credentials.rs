@@ -8,7 +8,7 @@ use opamp::{
     client::SettingsError,
     messages::{ConnectionSettingsOffers, OpAmpConnectionSettings, TlsCertificate},
 };
-use opamp_client::{PrivateKey, ServerSettings, SetupError, check_settings};
+use opamp_client::{ConnectionFailure, PrivateKey, ServerSettings, SetupError, check_settings};
 
 use crate::storage::Stored;
 
@@ -56,13 +56,6 @@ pub enum OfferError {
     Storage(std::io::Error),
 }
 
-/// What the server has said about the supervisor's credentials since the last connection.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Standing {
-    NotRefused,
-    Refused,
-}
-
 impl Credentials {
     /// Returns to the settings of the file.
     pub fn forget_offers(&mut self) {
@@ -83,7 +76,12 @@ impl Credentials {
     }
 
     /// Returns what else may work when the first choice keeps failing.
-    pub fn ways_back(&self, local: &ServerSettings, standing: Standing, now: Timestamp) -> Vec<ServerSettings> {
+    pub fn ways_back(
+        &self,
+        local: &ServerSettings,
+        last_failure: &ConnectionFailure,
+        now: Timestamp,
+    ) -> Vec<ServerSettings> {
         let (first_choice, accepted) = (self.first_choice(local), self.accepted_settings(local));
         let at_local_endpoint = ServerSettings {
             headers: accepted.headers.clone(),
@@ -95,11 +93,10 @@ impl Credentials {
         // The server takes an agent that has a certificate, but comes with its token, for another agent.
         let certificate = self.accepted.as_ref().and_then(|offer| offer.certificate.as_ref());
         let has_valid_certificate = certificate.is_some_and(|it| time_left(&it.cert, now).is_some());
-        let mut ways = vec![accepted];
-        if standing == Standing::Refused || !has_valid_certificate {
+        let mut ways = vec![accepted, at_local_endpoint];
+        if matches!(last_failure, ConnectionFailure::Refused(_)) || !has_valid_certificate {
             ways.push(local.clone());
         }
-        ways.push(at_local_endpoint);
         ways.retain(|settings| *settings != first_choice);
         ways.dedup();
         ways
@@ -149,11 +146,14 @@ impl Credentials {
         &mut self,
         mut offer: OpAmpConnectionSettings,
         local: &ServerSettings,
+        in_use: &ServerSettings,
     ) -> Result<ServerSettings, OfferError> {
-        // Unset parts are unchanged (CON-22, CON-23).
-        if let Some(accepted) = &self.accepted {
-            offer.tls = offer.tls.or_else(|| accepted.tls.clone());
-            offer.proxy = offer.proxy.or_else(|| accepted.proxy.clone());
+        // Unset parts are unchanged (CON-22, CON-23). Those of the accepted offer may have stopped working.
+        if offer.tls.is_none() && self.accepted.as_ref().is_some_and(|it| it.tls.as_ref() == Some(&in_use.tls)) {
+            offer.tls = Some(in_use.tls.clone());
+        }
+        if offer.proxy.is_none() && self.accepted.as_ref().is_some_and(|it| it.proxy == in_use.proxy) {
+            offer.proxy.clone_from(&in_use.proxy);
         }
         let settings = local.with_offer(&offer)?;
         check_settings(&settings)?;
@@ -216,7 +216,7 @@ mod tests {
         let mut credentials = Credentials { requested_key: PrivateKey::generate().unwrap().to_pem(), ..<_>::default() };
         let mut offer = issued(&credentials.requested_key);
         credentials.add_keys(&mut offer).unwrap();
-        credentials.propose(offer.opamp.unwrap(), &local()).unwrap();
+        credentials.propose(offer.opamp.unwrap(), &local(), &local()).unwrap();
         credentials
     }
 
@@ -249,15 +249,15 @@ mod tests {
     fn token_is_tried_only_if_the_certificate_is_refused_or_has_expired() {
         let mut credentials = with_candidate();
         credentials.accept_candidate(Timestamp::UNIX_EPOCH);
-        for (standing, day, expected) in [
-            (Standing::NotRefused, 29, &["certificate"][..]),
-            (Standing::Refused, 29, &["token", "certificate"]),
-            (Standing::NotRefused, 31, &["token", "certificate"]),
+        for (failure, day, expected) in [
+            (ConnectionFailure::NoAnswer, 29, &["certificate"][..]),
+            (ConnectionFailure::Refused(String::new()), 29, &["certificate", "token"]),
+            (ConnectionFailure::NoAnswer, 31, &["certificate", "token"]),
         ] {
-            let ways = credentials.ways_back(&local(), standing, Timestamp::from_second(day * DAY).unwrap());
+            let ways = credentials.ways_back(&local(), &failure, Timestamp::from_second(day * DAY).unwrap());
             assert!(ways.iter().all(|way| way.endpoint == "wss://local"));
             let credential = |way: &ServerSettings| if way.certificate.is_some() { "certificate" } else { "token" };
-            assert_eq!(ways.iter().map(credential).collect::<Vec<_>>(), expected, "{standing:?} on day {day}");
+            assert_eq!(ways.iter().map(credential).collect::<Vec<_>>(), expected, "{failure} on day {day}");
         }
     }
 }

@@ -14,7 +14,7 @@ use opamp_client::{Client, ConnectionFailure, Outcome, PrivateKey, ServerSetting
 use tokio::time::Instant;
 
 pub use self::credentials::Credentials;
-use self::credentials::{OfferError, Standing};
+use self::credentials::OfferError;
 use crate::{host::Host, release::Release};
 
 /// How many connections in a row must fail before other settings get a turn.
@@ -35,7 +35,6 @@ pub struct Connection<'a> {
     credentials: Credentials,
     /// The settings that the client tries first. `None` while it uses a way back.
     preferred: Option<ServerSettings>,
-    standing: Standing,
     /// How many ways back the client has been given. They take turns.
     ways_back: usize,
     offer: Option<LastOffer>,
@@ -77,7 +76,6 @@ impl<'a> Connection<'a> {
             preferred: Some(client.settings()),
             client,
             credentials,
-            standing: Standing::NotRefused,
             ways_back: 0,
             offer,
             request: Request::NotBefore(Instant::now()),
@@ -109,7 +107,7 @@ impl<'a> Connection<'a> {
         };
         // A certificate that is not stored would lock the agent out after a restart (CON-11).
         let mut credentials = self.credentials.clone();
-        let settings = credentials.propose(opamp, &self.local)?;
+        let settings = credentials.propose(opamp, &self.local, &self.client.settings())?;
         self.host.storage.write(&credentials).map_err(OfferError::Storage)?;
         self.credentials = credentials;
         self.prefer(settings);
@@ -195,28 +193,24 @@ impl<'a> Connection<'a> {
 
     pub fn connected(&mut self) {
         tracing::info!("Connected to the server as {}", self.client.instance_uid());
-        self.standing = Standing::NotRefused;
         self.ways_back = 0;
     }
 
     pub fn connection_failed(&mut self, failure: &ConnectionFailure, failures: u32) {
         tracing::warn!("No connection to the server: {failure}");
-        match failure {
-            ConnectionFailure::Refused(_) => self.standing = Standing::Refused,
-            // The server has said when to return.
-            ConnectionFailure::Busy { retry_after: Some(_) } => return,
-            ConnectionFailure::Busy { retry_after: None }
-            | ConnectionFailure::NoAnswer
-            | ConnectionFailure::Broken(_) => {}
-        }
         // A CA or a client certificate may have been replaced. A file that is being replaced is read next time.
         if let Some(local) = self.host.settings.read_server_again() {
             self.local = local;
         }
-        if self.prefer_first_choice() || failures < FAILURES_TO_FALL_BACK {
+        // Other settings would connect at once.
+        let must_wait = matches!(failure, ConnectionFailure::Busy { retry_after: Some(_) });
+        if !must_wait && self.prefer_first_choice() {
             return;
         }
-        let ways_back = self.credentials.ways_back(&self.local, self.standing, Timestamp::now());
+        if self.preferred.is_none() || failures < FAILURES_TO_FALL_BACK {
+            return;
+        }
+        let ways_back = self.credentials.ways_back(&self.local, failure, Timestamp::now());
         if let Some(next) = ways_back.into_iter().cycle().nth(self.ways_back)
             && self.client.fall_back_to(next)
         {

@@ -52,6 +52,8 @@ pub struct PolicyViolation {
 enum BrokenRule {
     #[error("the type {name} is not in policy.components.{kind}")]
     Component { kind: &'static str, name: String },
+    #[error("own telemetry can leave without an exporter")]
+    OwnTelemetry,
     #[error("a local file already defines this component")]
     LocalComponent,
     #[error("the path {0} is not inside policy.directories")]
@@ -88,6 +90,7 @@ impl Policy {
 
     fn check_components(&self, file: &Value) -> Result<(), PolicyViolation> {
         let Some(allowed) = &self.components else { return Ok(()) };
+        check_own_telemetry(&file["service"]["telemetry"])?;
         for kind in COMPONENT_KINDS {
             let components = match &file[kind] {
                 Value::Null => continue,
@@ -128,6 +131,21 @@ impl Policy {
             return Ok(());
         }
         TextCheck::new(self, machine).value(file, &mut Vec::new(), Position::Alone)
+    }
+}
+
+/// With the exporter `debug`, the collector's own log has all data. Capabilities decide where that may go.
+fn check_own_telemetry(telemetry: &Value) -> Result<(), PolicyViolation> {
+    for signal in ["logs", "traces"] {
+        if !telemetry[signal]["processors"].is_null() {
+            return Err(violation(&["service.telemetry", signal, "processors"], BrokenRule::OwnTelemetry));
+        }
+    }
+    let only_serves = |reader: &Value| reader.as_object().is_some_and(|reader| reader.keys().all(|key| key == "pull"));
+    match &telemetry["metrics"]["readers"] {
+        Value::Null => Ok(()),
+        Value::Array(readers) if readers.iter().all(only_serves) => Ok(()),
+        _ => Err(violation(&["service.telemetry.metrics.readers"], BrokenRule::OwnTelemetry)),
     }
 }
 

@@ -21,14 +21,15 @@ fn is_key_of_path(keys: &[&str]) -> bool {
     if is_of_health_check || key.ends_with("url_path") || key == "metrics_path" {
         return false;
     }
-    // Elsewhere, `include` selects metrics, devices and the like.
+    // Elsewhere, `include` selects metrics and the like.
     if key == "include" {
-        return keys.first() == Some(&"receivers") && keys.len() == 3;
+        return keys.first() == Some(&"receivers");
     }
     key.rsplit('_').next().is_some_and(|word| PATH_WORDS.contains(&word)) || key.ends_with("file")
 }
 
-/// Returns the path that a text names. Under an unknown key, a text is a path if its first directory exists.
+/// Returns the path that a text names. Under an unknown key, a text is a path if its first directory exists,
+/// or is a pattern below the root.
 pub fn named_by<'a>(text: &'a str, keys: &[&str]) -> Option<&'a str> {
     let is_stream = matches!(text, "stdout" | "stderr") && keys.last().is_some_and(|key| key.ends_with("output_paths"));
     // Patterns that exclude files read none.
@@ -45,7 +46,8 @@ pub fn named_by<'a>(text: &'a str, keys: &[&str]) -> Option<&'a str> {
     let relative = text.trim_start_matches('/');
     let first = relative.split('/').next().filter(|first| !first.is_empty() && text.contains('/'))?;
     let first = &text[..text.len() - relative.len() + first.len()];
-    Path::new(first).exists().then_some(text)
+    let is_absolute_pattern = first.starts_with('/') && first.contains(PATTERN_CHARACTERS);
+    (is_absolute_pattern || Path::new(first).exists()).then_some(text)
 }
 
 /// Returns whether everything that a path or a pattern can name is in an allowed directory, and outside of `storage`.

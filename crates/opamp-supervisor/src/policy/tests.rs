@@ -40,6 +40,8 @@ fn only_listed_components_are_allowed() {
         ("receivers: {journald/otlp: }", "the type journald is not in policy.components.receivers"),
         ("exporters: {otlp: }", "the type otlp is not in policy.components.exporters"),
         ("x: &x {journald: }\nreceivers: {<<: *x}", "the type journald is not in policy.components.receivers"),
+        ("service: {telemetry: {logs: {processors: [{batch: }]}}}", "own telemetry can leave without an exporter"),
+        ("service: {telemetry: {metrics: {readers: [{periodic: }]}}}", "own telemetry can leave without an exporter"),
         ("receivers::journald: {}", "a key with :: cannot be checked"),
         ("receivers: ${file:ROOT/logs/a/b}", "a section that is not a map cannot be checked"),
     ] {
@@ -86,6 +88,8 @@ fn no_spelling_of_a_path_leaves_the_listed_directories() {
         "include: ${file:ROOT/logs/path}",
         "tls: {ca_file: /absent/ca.crt}",
         "unknown: /etc/shadow",
+        "operators: [{type: file_input, include: ['e*/shadow']}]",
+        "unknown: /e*/shadow",
         "unknown: //etc/shadow",
         "unknown: ../secret",
         "unknown: unix:///run/docker.sock",

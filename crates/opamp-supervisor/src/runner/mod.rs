@@ -26,7 +26,7 @@ use crate::{
     collector::destinations::lacks_default_port,
     description::Build,
     host::Host,
-    release::{Change, ChangeKind, Releases},
+    release::{Change, ChangeKind, Release, Releases},
     rendition::RenderError,
 };
 
@@ -187,14 +187,16 @@ impl<'a> Runner<'a> {
     }
 
     async fn attempt(&mut self, mut attempt: Attempt) {
-        if attempt.change.kind() != ChangeKind::Config && self.lacks_config().await {
-            return self.commit(attempt, AgentConfigMap::default()).await;
-        }
+        self.adopt_local_config().await;
         let Prepared { launch, effective } = match self.host.prepare(&attempt.release, self.client.instance_uid()) {
             Ok(Some(prepared)) => prepared,
             Ok(None) => return self.commit(attempt, AgentConfigMap::default()).await,
             Err(error) => return self.schedule.refuse(attempt.change, error.to_string(), Instant::now()),
         };
+        // Local files can be a part of a configuration, with which nothing can be tried.
+        if attempt.change.kind() != ChangeKind::Config && !self.releases().current().has_run() {
+            return self.commit(attempt, effective).await;
+        }
         attempt.release.rendition.clone_from(&launch.rendition);
         // Settings that do not concern the agent are not to blame for its state.
         if attempt.change.kind() == ChangeKind::Destinations && attempt.release.runs_like(self.releases().current()) {
@@ -218,14 +220,17 @@ impl<'a> Runner<'a> {
         self.trial_config = effective;
     }
 
-    /// Returns whether the local files are only a part of a configuration, with which nothing can be tried.
-    async fn lacks_config(&self) -> bool {
+    /// On a new machine, an offer arrives before the local files have had time to run. If they are valid, they are the
+    /// way back all the same.
+    async fn adopt_local_config(&mut self) {
         let current = self.releases().current();
         if current.has_run() {
-            return false;
+            return;
         }
-        let Ok(Some(prepared)) = self.host.prepare(current, self.client.instance_uid()) else { return false };
-        self.host.validate(&prepared.launch).await.is_err()
+        let Ok(Some(Prepared { launch, .. })) = self.host.prepare(current, self.client.instance_uid()) else { return };
+        if self.host.validate(&launch).await.is_ok() {
+            self.schedule.set_rendition(&launch.rendition);
+        }
     }
 
     /// Returns the agent's phase if it has been given this launch.
@@ -268,13 +273,22 @@ impl<'a> Runner<'a> {
             }
             Err(PrepareError::Render(error)) => {
                 self.report_health(Health::Failed(error.to_string()));
-                return self.schedule.reject_current(error.to_string(), Instant::now());
+                return self.schedule.reject_current(self.unusable_part(), error.to_string(), Instant::now());
             }
         };
         if matches!(self.phase_with(&launch), None | Some(AgentPhase::Refusing)) {
             self.launch(launch).await;
         }
         self.follow_executable().await;
+    }
+
+    /// Returns which part keeps the current release from having files.
+    fn unusable_part(&self) -> ChangeKind {
+        let release = Release { destinations: None, ..self.releases().current().clone() };
+        match self.host.prepare(&release, self.client.instance_uid()) {
+            Err(PrepareError::Render(_)) => ChangeKind::Config,
+            Ok(_) | Err(PrepareError::Storage(_)) => ChangeKind::Destinations,
+        }
     }
 
     async fn commit(&mut self, Attempt { change, release }: Attempt, effective: AgentConfigMap) {

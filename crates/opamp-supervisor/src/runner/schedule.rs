@@ -194,7 +194,7 @@ impl Schedule {
         if self.trial().is_some() {
             self.running = Running::Other;
         }
-        if change.kind() == ChangeKind::Config && !self.releases.current().has_run() {
+        if change.kind() == ChangeKind::Config && (self.retry.is_some() || !self.releases.current().has_run()) {
             self.start_later(now);
             // The server already has the first reason.
             if self.retry.is_some() {
@@ -237,9 +237,14 @@ impl Schedule {
     pub fn ready(&mut self, rendition: &str) {
         if matches!(self.running, Running::Current) {
             self.retry = None;
-            self.has_unstored_releases |= self.releases.set_rendition(rendition);
+            self.set_rendition(rendition);
             self.verdicts.extend(self.returning.drain(..).map(|change| Verdict { change, outcome: Outcome::Applied }));
         }
+    }
+
+    /// The current release works with these files, so there is a way back.
+    pub fn set_rendition(&mut self, rendition: &str) {
+        self.has_unstored_releases |= self.releases.set_rendition(rendition);
     }
 
     pub fn proven(&mut self) {
@@ -270,8 +275,8 @@ impl Schedule {
 
     /// The current release has no files, because the supervisor's file no longer allows it. The disk keeps it, in case
     /// that is a mistake.
-    pub fn reject_current(&mut self, reason: String, now: Instant) {
-        match self.releases.discard() {
+    pub fn reject_current(&mut self, cause: ChangeKind, reason: String, now: Instant) {
+        match self.releases.discard(cause) {
             Some(given_up) => {
                 self.blame(&given_up, &reason);
                 self.start_at = Some(now);

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::schedule::{Attempt, Schedule, Step};
 use crate::{
-    release::{Change, InstalledPackage, InstalledPackages, Release, Releases},
+    release::{Change, ChangeKind, InstalledPackage, InstalledPackages, Release, Releases},
     settings::Settings,
 };
 
@@ -190,7 +190,7 @@ fn new_machine_returns_from_a_package_that_has_never_run() {
 fn configuration_that_the_policy_now_forbids_does_not_take_the_package_with_it() {
     let mut machine = Machine::after([config("a"), package("new")]);
     machine.schedule.proven();
-    machine.schedule.reject_current("forbidden".into(), machine.now);
+    machine.schedule.reject_current(ChangeKind::Config, "forbidden".into(), machine.now);
     machine.run(1);
     assert_eq!(machine.verdicts[2..], ["a failed"]);
     assert!(machine.schedule.releases().current().package().is_some());

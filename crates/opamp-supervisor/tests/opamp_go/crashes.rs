@@ -72,6 +72,21 @@ fn a_first_configuration_that_fails_is_applied_when_it_starts_later() {
 }
 
 #[test]
+fn a_local_file_is_the_way_back_even_if_the_first_offer_comes_before_it_is_ready() {
+    let server = Server::start(Scheme::Ws);
+    let mut machine = Machine::new(&server);
+    let local = machine.write("local", "name=local; [ -e \"$MACHINE/broken\" ] || sleep 1000");
+    machine.file["agent"]["config_files"] = json!([local]);
+    let _supervisor = machine.connect(&server);
+    server.offer(&offers::config("name=remote; [ ! -e \"$MACHINE/broken\" ] || exit 1")).unwrap();
+
+    machine.write("broken", "");
+    rustix::process::kill_process(machine.await_run("remote").pid, rustix::process::Signal::KILL).unwrap();
+
+    machine.await_run("local");
+}
+
+#[test]
 fn an_agent_that_never_becomes_ready_returns_to_the_previous_release() {
     let server = Server::start(Scheme::Ws);
     let mut machine = Machine::new(&server);
