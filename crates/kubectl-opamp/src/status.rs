@@ -121,7 +121,7 @@ impl<'a> FleetSummary<'a> {
             }
             Some(FleetReason::AwaitingContinue) => (FleetHealth::InProgress, run("continue")),
             Some(FleetReason::RolledBack | FleetReason::RolloutHalted | FleetReason::RolloutAborted) => {
-                (FleetHealth::Faulty, format!("Correct the configuration, or: {}", run("retry")))
+                (FleetHealth::Faulty, format!("Correct the edit, or: {}", run("retry")))
             }
             Some(other) => (FleetHealth::Faulty, other.declaration().remedy.into()),
             None => (FleetHealth::Faulty, String::new()),

@@ -19,5 +19,5 @@ pub use opamp::{
 pub use self::{
     client::Client,
     key::{KeyError, PrivateKey},
-    request::{SetupError, check_settings, describe_error, http_client},
+    request::{SetupError, check_settings, describe_error, describe_request_error, http_client},
 };

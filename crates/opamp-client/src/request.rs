@@ -161,14 +161,15 @@ pub(crate) async fn send(request: RequestBuilder, expected: StatusCode) -> Resul
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
             Err(ConnectionFailure::Busy { retry_after: retry_after(response.headers(), SystemTime::now()) })
         }
+        StatusCode::BAD_REQUEST if response.url().scheme() == "http" => {
+            Err(ConnectionFailure::Broken("the server answers 400 Bad Request; does it expect wss or https?".into()))
+        }
         status => Err(ConnectionFailure::Broken(format!("the server answers {status}"))),
     }
 }
 
 /// A server that ends TLS itself refuses a certificate with an alert (AMB-43).
 pub(crate) fn failure_of(error: reqwest::Error) -> ConnectionFailure {
-    // The query of a URL can contain a credential.
-    let error = error.without_url();
     let alert = causes(&error).find_map(|cause| match cause.downcast_ref() {
         Some(rustls::Error::AlertReceived(alert)) => Some(*alert),
         _ => None,
@@ -184,16 +185,21 @@ pub(crate) fn failure_of(error: reqwest::Error) -> ConnectionFailure {
             | AlertDescription::DecryptError
             | AlertDescription::UnknownCA),
         ) => ConnectionFailure::Refused(format!("TLS alert {alert:?}")),
-        _ => ConnectionFailure::Broken(cause_first(&error)),
+        _ => ConnectionFailure::Broken(describe_request_error(error)),
     }
 }
 
-/// Returns the deepest cause, and the step that it has hit. A server may show only the beginning of the text, and the
-/// outer errors of a request say the same for each cause.
-fn cause_first(error: &reqwest::Error) -> String {
-    let mut texts: Vec<_> = causes(error).map(ToString::to_string).collect();
-    texts.dedup();
-    texts.into_iter().rev().take(2).collect::<Vec<_>>().join("; ")
+/// Returns why a request has failed: the deepest cause first, because a server may show only the beginning. Of the URL,
+/// it has only host and port; the rest can contain a credential.
+#[must_use]
+pub fn describe_request_error(error: reqwest::Error) -> String {
+    let host = error.url().and_then(Url::host_str).unwrap_or_default().to_owned();
+    let port = error.url().and_then(Url::port_or_known_default);
+    let texts: Vec<_> = causes(&error.without_url()).map(ToString::to_string).collect();
+    // A resolver's own words list its queries. The name can also be that of a proxy.
+    let is_about_name = texts.iter().any(|text| text == "dns error");
+    let cause = if is_about_name { "a host name cannot be resolved" } else { texts.last().map_or("", String::as_str) };
+    port.map_or_else(|| cause.into(), |port| format!("{cause} (on the way to {host}:{port})"))
 }
 
 /// Reads seconds or a date (RFC 9110, section 10.2.3).

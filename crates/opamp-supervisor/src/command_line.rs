@@ -16,7 +16,7 @@ use opamp_client::describe_error;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::{Layer as _, filter::Targets, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-use crate::{agent::tether, settings::Settings, supervisor};
+use crate::{agent::tether, check, settings::Settings, supervisor};
 
 /// The same code as for a wrong flag. A service manager can tell from it that a restart is useless.
 const WRONG_FILE: u8 = 2;
@@ -70,11 +70,20 @@ pub fn main() -> ExitCode {
                 Err(error) => return fail(WRONG_FILE, &format!("{}: {error}", path.display())),
             };
             let log = begin_log(&settings);
-            let code = if check { ExitCode::SUCCESS } else { run(settings) };
+            let code = if check { check_file(&path, &settings) } else { run(settings) };
             end_log(log);
             code
         }
     }
+}
+
+fn check_file(path: &Path, settings: &Settings) -> ExitCode {
+    let problems = check::problems(settings);
+    if problems.is_empty() {
+        drop(writeln!(io::stdout(), "{} is valid", path.display()));
+        return ExitCode::SUCCESS;
+    }
+    fail(WRONG_FILE, &format!("{}: {}", path.display(), problems.join("\n  and: ")))
 }
 
 fn fail(code: u8, message: &str) -> ExitCode {

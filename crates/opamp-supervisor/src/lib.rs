@@ -16,6 +16,7 @@
 //! * A *build* is what an executable says about itself.
 
 mod agent;
+mod check;
 mod collector;
 mod command_line;
 mod connection;

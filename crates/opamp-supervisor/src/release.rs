@@ -288,19 +288,15 @@ impl Releases {
         Some(left)
     }
 
-    /// Gives up a release that has no files, and returns it. Without another one, only the part that is the cause goes.
-    pub fn discard(&mut self, cause: ChangeKind) -> Option<Release> {
-        if let Some(other) = self.earlier.pop().or_else(|| self.later.pop()) {
-            return Some(std::mem::replace(&mut self.current, other));
-        }
-        let given_up = self.current.clone();
-        match cause {
-            ChangeKind::Config => drop(self.current.config.take()?),
-            ChangeKind::Packages => drop(self.current.packages.take()?),
-            ChangeKind::Destinations => drop(self.current.destinations.take()?),
-        }
-        self.current.rendition.clear();
-        Some(given_up)
+    /// Returns what may run in place of a current release that the policy forbids, best first. The package stays.
+    pub fn substitutes(&self) -> Vec<Release> {
+        let others = self.earlier.iter().rev().chain(&self.later).map(|release| release.config.clone());
+        let configs = [self.current.config.clone()].into_iter().chain(others).chain([None]);
+        let with_config = |config| {
+            let release = Release { config, ..self.current.clone() };
+            [release.clone(), Release { destinations: None, ..release }]
+        };
+        configs.flat_map(with_config).collect()
     }
 
     /// Removes what the file no longer accepts, and packages that are lost or damaged. The server offers those again.

@@ -73,16 +73,8 @@ impl Storage {
         self.replace(UID_FILE, format!("instance_id: {uid}\n").as_bytes())
     }
 
-    /// Returns the default if the file is lost or damaged. The server then offers its content again.
     pub fn read<T: Stored>(&self) -> T {
-        let content = match fs::read(self.root.join(T::FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return T::default(),
-            content => content,
-        };
-        content.and_then(|content| decode(&content)).unwrap_or_else(|error| {
-            tracing::warn!("Ignoring the file {}: {error}", T::FILE);
-            T::default()
-        })
+        read(&self.root)
     }
 
     /// Protobuf does not notice a changed byte or a missing end, so the file begins with the hash of the rest.
@@ -151,6 +143,18 @@ impl Storage {
 
 pub fn rendition_directory(root: &Path, id: &str) -> PathBuf {
     root.join(RENDITIONS).join(id)
+}
+
+/// Returns the default if the file is lost or damaged. The server then offers its content again. It needs no lock.
+pub fn read<T: Stored>(root: &Path) -> T {
+    let content = match fs::read(root.join(T::FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return T::default(),
+        content => content,
+    };
+    content.and_then(|content| decode(&content)).unwrap_or_else(|error| {
+        tracing::warn!("Ignoring the file {}: {error}", T::FILE);
+        T::default()
+    })
 }
 
 fn decode<T: Stored>(content: &[u8]) -> io::Result<T> {

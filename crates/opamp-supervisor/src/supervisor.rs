@@ -66,7 +66,9 @@ impl<'a> Supervisor<'a> {
     async fn start(host: Host<'a>) -> Self {
         let Host { settings, storage, .. } = host;
         if settings.capabilities.has(Capability::AcceptsRemoteConfig) && settings.policy.allows_everything() {
-            tracing::info!("The file has no policy, so the server can make the agent read whatever its user can read");
+            tracing::info!(
+                "Without policy.components, directories and environment, the server can make the agent read whatever its user can read"
+            );
         }
         let uid = storage.read_uid().unwrap_or_else(|| {
             let uid = settings.agent.first_instance_uid.unwrap_or_else(InstanceUid::generate);

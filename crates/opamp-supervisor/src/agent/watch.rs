@@ -2,7 +2,7 @@
 
 use std::{future::pending, time::Duration};
 
-use opamp_client::{ServerSettings, describe_error, http_client};
+use opamp_client::{ServerSettings, describe_error, describe_request_error, http_client};
 use reqwest::Url;
 use tokio::{
     sync::mpsc,
@@ -208,7 +208,7 @@ impl Probe {
         match self.client.get(self.url.clone()).send().await {
             Ok(response) if response.status().is_success() => Ok(()),
             Ok(response) => Err(format!("the probe answers {}", response.status())),
-            Err(error) => Err(format!("the probe fails: {}", describe_error(&error.without_url()))),
+            Err(error) => Err(format!("the probe fails: {}", describe_request_error(error))),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use opamp::{messages::DownloadableFile, time::retry_delay};
-use opamp_client::{ServerSettings, describe_error, http_client};
+use opamp_client::{ServerSettings, describe_error, describe_request_error, http_client};
 use reqwest::{
     Response, StatusCode, Url,
     header::{CONTENT_RANGE, LOCATION, RANGE},
@@ -66,10 +66,9 @@ impl From<io::Error> for AttemptError {
 }
 
 impl From<reqwest::Error> for AttemptError {
-    /// The URL can contain a credential.
     fn from(error: reqwest::Error) -> Self {
         let is_lasting = error.is_builder();
-        let reason = describe_error(&error.without_url());
+        let reason = describe_request_error(error);
         if is_lasting { Self::Lasting(InstallError::Download(reason)) } else { Self::Passing(reason) }
     }
 }
@@ -141,7 +140,7 @@ impl Download {
             // There is nothing more. The hash shows whether that is true.
             StatusCode::RANGE_NOT_SATISFIABLE if received > 0 => return Ok(()),
             status => {
-                let reason = format!("the server of the file answers {status}");
+                let reason = format!("{} answers {status}", response.url().host_str().unwrap_or_default());
                 let may_pass = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
                 if may_pass || status.is_server_error() {
                     return Err(AttemptError::Passing(reason));

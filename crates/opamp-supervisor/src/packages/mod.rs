@@ -30,7 +30,7 @@ use self::{
 };
 use crate::{
     host::Host,
-    release::{InstalledPackage, InstalledPackages, Releases},
+    release::{Change, InstalledPackage, InstalledPackages, Releases},
     storage::{self, PackagePlaces, Storage},
 };
 
@@ -188,7 +188,7 @@ impl<'a> Installer<'a> {
         error: &InstallError,
         releases: &Releases,
     ) -> Option<InstalledPackages> {
-        tracing::error!("Cannot install the package: {error}");
+        tracing::error!("Cannot install {}: {error}", Change::Packages(packages.clone()));
         self.report(packages, &Stage::Failed(error.to_string()), releases);
         None
     }

@@ -32,7 +32,7 @@ pub enum SignatureError {
     Unsigned,
     #[error("the package has no SHA-256 hash")]
     NoHash,
-    #[error("the signature is not that of a key in policy.package_keys for a file with the package's hash")]
+    #[error("the signature does not match the package's hash with any key in policy.package_keys")]
     Mismatch,
 }
 

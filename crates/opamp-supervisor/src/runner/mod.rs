@@ -259,6 +259,7 @@ impl<'a> Runner<'a> {
                 launch
             }
             Ok(None) => {
+                tracing::info!("The agent has no configuration yet, and does not run");
                 self.stop().await;
                 self.report_effective_config(AgentConfigMap::default());
                 return self.report_health(Health::Unconfigured);
@@ -272,23 +273,30 @@ impl<'a> Runner<'a> {
                 return self.fail(violation.to_string());
             }
             Err(PrepareError::Render(error)) => {
-                self.report_health(Health::Failed(error.to_string()));
-                return self.schedule.reject_current(self.unusable_part(), error.to_string(), Instant::now());
+                let Some(launch) = self.substitute(&error.to_string()) else { return self.stop().await };
+                launch
             }
         };
         if matches!(self.phase_with(&launch), None | Some(AgentPhase::Refusing)) {
+            tracing::info!("Running the stored release, with {}", launch.executable.display());
             self.launch(launch).await;
         }
         self.follow_executable().await;
     }
 
-    /// Returns which part keeps the current release from having files.
-    fn unusable_part(&self) -> ChangeKind {
-        let release = Release { destinations: None, ..self.releases().current().clone() };
-        match self.host.prepare(&release, self.client.instance_uid()) {
-            Err(PrepareError::Render(_)) => ChangeKind::Config,
-            Ok(_) | Err(PrepareError::Storage(_)) => ChangeKind::Destinations,
-        }
+    /// Returns the best that the policy allows in place of the current release, unless that is to run nothing.
+    fn substitute(&mut self, reason: &str) -> Option<Launch> {
+        let uid = self.client.instance_uid();
+        let prepare = |release: Release| Some((self.host.prepare(&release, uid).ok()?, release));
+        let (prepared, release) = self.releases().substitutes().into_iter().find_map(prepare).unwrap_or_default();
+        self.schedule.substitute(&release, reason);
+        let Some(Prepared { launch, effective }) = prepared else {
+            tracing::error!("The agent does not run, because no stored configuration is allowed: {reason}");
+            self.report_health(Health::Failed(reason.into()));
+            return None;
+        };
+        self.report_effective_config(effective);
+        Some(launch)
     }
 
     async fn commit(&mut self, Attempt { change, release }: Attempt, effective: AgentConfigMap) {

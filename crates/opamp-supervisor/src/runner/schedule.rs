@@ -45,6 +45,8 @@ pub enum Step {
 enum Running {
     Current,
     Trial(Box<Attempt>),
+    /// What the policy allows in place of the current release.
+    Substitute,
     /// Nothing, or a trial that has ended without success.
     Other,
 }
@@ -98,7 +100,7 @@ impl Schedule {
     pub fn trial(&self) -> Option<&Attempt> {
         match &self.running {
             Running::Trial(attempt) => Some(attempt),
-            Running::Current | Running::Other => None,
+            Running::Current | Running::Substitute | Running::Other => None,
         }
     }
 
@@ -269,20 +271,25 @@ impl Schedule {
                     }
                 }
             }
+            Running::Substitute => self.start_later(now),
             Running::Other => self.refresh(now),
         }
     }
 
-    /// The current release has no files, because the supervisor's file no longer allows it. The disk keeps it, in case
-    /// that is a mistake.
-    pub fn reject_current(&mut self, cause: ChangeKind, reason: String, now: Instant) {
-        match self.releases.discard(cause) {
-            Some(given_up) => {
-                self.blame(&given_up, &reason);
-                self.start_at = Some(now);
-            }
-            None => self.fail(reason, now),
-        }
+    /// The supervisor's file no longer allows the current release, so the agent runs a substitute or nothing. The release
+    /// stays current, and runs again when the file is corrected.
+    pub fn substitute(&mut self, substitute: &Release, reason: &str) {
+        self.running = Running::Substitute;
+        let current = self.releases.current();
+        let parts = [
+            current.config.clone().filter(|config| substitute.config.as_ref() != Some(config)).map(Change::Config),
+            match substitute.destinations {
+                Some(_) => None,
+                None => current.destinations.clone().map(|offer| Change::Destinations(Box::new(offer))),
+            },
+        ];
+        let fail = |change| Verdict { change, outcome: Outcome::Failed(reason.into()) };
+        self.verdicts.extend(parts.into_iter().flatten().map(fail));
     }
 
     /// The supervisor stops in good order.

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::schedule::{Attempt, Schedule, Step};
 use crate::{
-    release::{Change, ChangeKind, InstalledPackage, InstalledPackages, Release, Releases},
+    release::{Change, InstalledPackage, InstalledPackages, Release, Releases},
     settings::Settings,
 };
 
@@ -187,13 +187,16 @@ fn new_machine_returns_from_a_package_that_has_never_run() {
 }
 
 #[test]
-fn configuration_that_the_policy_now_forbids_does_not_take_the_package_with_it() {
-    let mut machine = Machine::after([config("a"), package("new")]);
-    machine.schedule.proven();
-    machine.schedule.reject_current(ChangeKind::Config, "forbidden".into(), machine.now);
+fn configuration_that_the_policy_now_forbids_fails_alone_and_is_kept() {
+    let mut machine = Machine::after([config("a"), config("b"), package("new")]);
+    let stored = machine.schedule.releases().clone();
+    let mut launches: Vec<_> = stored.substitutes().iter().map(launch_of).collect();
+    launches.dedup();
+    assert_eq!(launches, [Some("b on new".into()), Some("a on new".into()), None]);
+    machine.schedule.substitute(&stored.substitutes().pop().unwrap(), "forbidden");
     machine.run(1);
-    assert_eq!(machine.verdicts[2..], ["a failed"]);
-    assert!(machine.schedule.releases().current().package().is_some());
+    assert_eq!(machine.verdicts[3..], ["b failed"]);
+    assert!(*machine.schedule.releases() == stored);
 }
 
 #[derive(Clone, Debug)]

@@ -140,15 +140,18 @@ impl AgentSettings {
         })
     }
 
-    pub(super) fn check_executable(&self) -> Result<(), Fault> {
+    /// Returns whether a path, or a name in the agent's `PATH`, is a program.
+    pub fn can_run(&self, program: &Path) -> bool {
         let is_executable = |path: &Path| path.is_file() && rustix::fs::access(path, Access::EXEC_OK).is_ok();
-        let is_found = if self.executable.components().count() > 1 {
-            is_executable(&self.executable)
-        } else {
-            let search_path = self.variable("PATH").unwrap_or_default();
-            std::env::split_paths(&search_path).any(|directory| is_executable(&directory.join(&self.executable)))
-        };
-        if is_found {
+        if program.components().count() > 1 {
+            return is_executable(program);
+        }
+        let search_path = self.variable("PATH").unwrap_or_default();
+        std::env::split_paths(&search_path).any(|directory| is_executable(&directory.join(program)))
+    }
+
+    pub(super) fn check_executable(&self) -> Result<(), Fault> {
+        if self.can_run(&self.executable) {
             return Ok(());
         }
         Err(Fault::new("agent.executable", format!("{} does not exist, or cannot be run", self.executable.display())))

@@ -5,6 +5,7 @@ use std::{
     fs,
     net::{SocketAddr, TcpListener},
     path::PathBuf,
+    process::Command,
 };
 
 use opamp::messages::{
@@ -163,6 +164,30 @@ fn a_local_file_that_cannot_run_alone_does_not_fail_the_offers_before_the_config
 
     assert_eq!(site.route(), "first");
     assert!(site.runs_build("upgrade"));
+}
+
+#[test]
+fn a_policy_that_forbids_the_stored_configuration_is_found_by_the_check_and_can_be_undone() {
+    let mut site = Site::new();
+    let supervisor = site.machine.connect(&site.server);
+    let offer = offers::config(&site.config("first").to_string());
+    site.server.offer(&offer).unwrap();
+    supervisor.stop();
+
+    site.machine.file["policy"]["components"] = json!({});
+    let supervisor = site.machine.reconnect(&site.server);
+    assert_contains(&wait_for("the refusal", || site.server.outcome(&offer)?.err()), "policy.components");
+    assert_eq!(site.try_route(), None);
+    let mut check = Command::new(env!("CARGO_BIN_EXE_opamp-supervisor"));
+    let checked = check.arg("--check").arg("--config").arg(site.machine.path("supervisor.yaml")).output().unwrap();
+    assert_eq!(checked.status.code(), Some(2));
+    assert_contains(&String::from_utf8_lossy(&checked.stderr), "policy.components");
+    supervisor.stop();
+
+    site.server.stop();
+    site.machine.file["policy"] = json!({});
+    let _supervisor = site.machine.start();
+    site.await_route("first");
 }
 
 #[test]
