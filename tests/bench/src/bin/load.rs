@@ -2,6 +2,9 @@
 //!
 //! Each agent sends its next heartbeat as soon as it has the reply to the last one. With `--large-messages`, agents
 //! exchange two large messages instead, and only the memory is measured.
+//!
+//! These agents do not use the client library. It sends at most 20 messages per second, and its work for each of them
+//! would leave the server idle between messages, which changes their cost. It also cannot talk to the echo server.
 
 use std::{
     cell::Cell,

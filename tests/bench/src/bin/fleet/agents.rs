@@ -1,41 +1,23 @@
-//! Simulated agents, and the record of what they have really done.
+//! Simulated agents, and the record of what they have really done. The client library speaks the protocol for them.
 
-use std::{
-    cell::RefCell,
-    collections::{BTreeMap, VecDeque},
-    net::{Ipv4Addr, SocketAddr},
-    rc::Rc,
-    time::Duration,
-};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
-use anyhow::{Context as _, bail};
-use futures::{SinkExt as _, StreamExt as _};
+use bytes::Bytes;
 use opamp::{
-    InstanceUid,
-    messages::{
-        AgentDescription, AgentRemoteConfig, AgentToServer, AnyValue, ComponentHealth, KeyValue, RemoteConfigStatus,
-        RemoteConfigStatuses, ServerToAgent, ServerToAgentFlags, any_value::Value,
-    },
+    client::{AgentStatus, Event, Outcome},
+    messages::{AgentCapabilities as Capability, AgentDescription, AgentRemoteConfig, ComponentHealth, KeyValue},
 };
-use prost::Message as _;
-use rustls_pki_types::ServerName;
-use tokio::{
-    net::{TcpSocket, TcpStream},
-    sync::watch,
-    time::{Instant, interval_at, sleep, sleep_until},
-};
-use tokio_rustls::{TlsConnector, client::TlsStream};
-use tokio_tungstenite::{
-    WebSocketStream, client_async_with_config,
-    tungstenite::{Message, protocol::WebSocketConfig},
-};
+use tokio::{sync::watch, time::Instant};
 
-/// Status, remote configuration and its status, health, and heartbeats.
-const CAPABILITIES: u64 = 0x1 | 0x2 | 0x800 | 0x1000 | 0x2000;
+const CAPABILITIES: [Capability; 4] = [
+    Capability::AcceptsRemoteConfig,
+    Capability::ReportsRemoteConfig,
+    Capability::ReportsHealth,
+    Capability::ReportsHeartbeat,
+];
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// The time between an offer and its result.
 const APPLY_TIME: Duration = Duration::from_secs(1);
-const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// All agents refuse a version that begins like this, except the first one that gets it.
 const REFUSED: &str = "bad";
 
@@ -64,182 +46,113 @@ pub struct Refusals {
     pub offers: usize,
     pub last_offer: Option<Instant>,
     /// When each replica has made its first other offer after the first refusal.
-    pub first_rollback: BTreeMap<SocketAddr, Instant>,
+    pub first_rollback: BTreeMap<String, Instant>,
 }
 
-struct Agent {
-    uid: InstanceUid,
-    number: usize,
-    sequence_num: u64,
+pub struct Agent {
+    pub number: usize,
     is_healthy: bool,
     is_connected: bool,
-    status: Option<RemoteConfigStatus>,
+    application: Option<Application>,
+    truth: Rc<RefCell<Truth>>,
 }
 
 /// An offer whose result is due later.
 struct Application {
     due: Instant,
-    uid: InstanceUid,
+    hash: Bytes,
     version: String,
 }
 
-/// The agents that share one WebSocket, as behind a gateway.
-pub struct Gateway {
-    number: usize,
-    agents: BTreeMap<InstanceUid, Agent>,
-    applications: VecDeque<Application>,
-    truth: Rc<RefCell<Truth>>,
-}
-
-type Socket = WebSocketStream<TlsStream<TcpStream>>;
-
 impl Agent {
-    fn heartbeat(&mut self) -> AgentToServer {
-        self.sequence_num += 1;
-        AgentToServer {
-            instance_uid: self.uid.as_bytes().to_vec().into(),
-            sequence_num: self.sequence_num,
-            capabilities: CAPABILITIES,
-            ..AgentToServer::default()
-        }
+    pub fn new(number: usize, truth: Rc<RefCell<Truth>>) -> Self {
+        Self { number, is_healthy: true, is_connected: false, application: None, truth }
     }
 
-    fn full_report(&mut self) -> AgentToServer {
-        let attribute = |key: &str, value: &str| KeyValue {
-            key: key.into(),
-            value: Some(AnyValue { value: Some(Value::StringValue(value.into())) }),
-        };
+    pub fn status(&self) -> AgentStatus {
         let description = AgentDescription {
-            identifying_attributes: vec![attribute("service.name", "otelcol"), attribute("service.version", "0.149.0")],
+            identifying_attributes: vec![
+                KeyValue::text("service.name", "otelcol"),
+                KeyValue::text("service.version", "0.149.0"),
+            ],
             non_identifying_attributes: vec![
-                attribute("host.name", &format!("host-{}", self.number)),
-                attribute("host.arch", "amd64"),
-                attribute("os.type", "linux"),
+                KeyValue::text("host.name", format!("host-{}", self.number)),
+                KeyValue::text("host.arch", "amd64"),
+                KeyValue::text("os.type", "linux"),
             ],
         };
-        let health = ComponentHealth { healthy: self.is_healthy, start_time_unix_nano: 1 << 60, ..Default::default() };
-        AgentToServer {
-            agent_description: Some(description),
-            health: Some(health),
-            remote_config_status: self.status.clone(),
-            ..self.heartbeat()
+        let capabilities = CAPABILITIES.into_iter().collect();
+        AgentStatus { capabilities, description, health: Some(self.health()), ..AgentStatus::default() }
+    }
+
+    fn health(&self) -> ComponentHealth {
+        ComponentHealth { healthy: self.is_healthy, start_time_unix_nano: 1 << 60, ..ComponentHealth::default() }
+    }
+
+    /// Handles an event of a connection to this replica. Returns the agent's health if it has changed.
+    pub fn handle(&mut self, event: Event, replica: &str) -> Option<ComponentHealth> {
+        match event {
+            Event::Connected => return self.count_as_connected(),
+            Event::ConnectionFailed { .. } => self.count_as_disconnected(),
+            Event::RemoteConfig(offer) => self.begin_application(&offer, replica),
+            unexpected => eprintln!("agent {} has got from {replica}: {unexpected:?}", self.number),
         }
+        None
     }
 
-    fn report(&mut self, status: RemoteConfigStatuses) -> AgentToServer {
-        self.status.get_or_insert_default().status = status.into();
-        AgentToServer { remote_config_status: self.status.clone(), ..self.heartbeat() }
-    }
-}
-
-impl Gateway {
-    pub fn new(number: usize, agents: impl Iterator<Item = usize>, truth: Rc<RefCell<Truth>>) -> Self {
-        let agents = agents.map(|number| {
-            let uid = InstanceUid::generate();
-            (uid, Agent { uid, number, sequence_num: 0, is_healthy: true, is_connected: false, status: None })
-        });
-        Self { number, agents: agents.collect(), applications: VecDeque::new(), truth }
-    }
-
-    /// Stays connected. After a failure it tries the next replica, as a balancer would.
-    pub async fn run(mut self, replicas: Rc<[SocketAddr]>, tls: TlsConnector) {
-        // Agents of one replica move to different ones.
-        let stride = 1 + self.number / replicas.len() % (replicas.len() - 1);
-        for replica in replicas.iter().cycle().skip(self.number % replicas.len()).step_by(stride) {
-            if let Ok(socket) = self.connect(*replica, &tls).await {
-                // The benchmark kills replicas, and it times out if agents stay away.
-                let _ = self.serve(socket, *replica).await;
-            }
-            for agent in self.agents.values_mut().filter(|agent| agent.is_connected) {
-                agent.is_connected = false;
-                self.truth.borrow_mut().connected -= 1;
-            }
-            sleep(RECONNECT_DELAY).await;
+    fn count_as_connected(&mut self) -> Option<ComponentHealth> {
+        if self.is_connected {
+            return None;
         }
-    }
-
-    async fn connect(&self, replica: SocketAddr, tls: &TlsConnector) -> anyhow::Result<Socket> {
-        let socket = TcpSocket::new_v4()?;
-        // The server limits the share of each address.
-        socket.bind((Ipv4Addr::new(127, 0, 1, u8::try_from(1 + self.number % 200)?), 0).into())?;
-        let stream = tls.connect(ServerName::try_from("localhost")?, socket.connect(replica).await?).await?;
-        let config = WebSocketConfig::default().read_buffer_size(4_096);
-        Ok(client_async_with_config("wss://localhost/v1/opamp", stream, Some(config)).await?.0)
-    }
-
-    async fn serve(&mut self, mut socket: Socket, replica: SocketAddr) -> anyhow::Result<()> {
-        let offset = HEARTBEAT_INTERVAL * u32::try_from(1 + self.number % 100)? / 100;
-        let mut heartbeats = interval_at(Instant::now() + offset, HEARTBEAT_INTERVAL);
-        let mut health_change = self.truth.borrow().health_change.subscribe();
-        let mut messages: Vec<_> = self.agents.values_mut().map(Agent::full_report).collect();
-        loop {
-            for message in &messages {
-                socket.feed(Message::binary([&[0][..], &message.encode_to_vec()].concat())).await?;
-            }
-            socket.flush().await?;
-            let due = self.applications.front().map(|application| application.due);
-            messages = tokio::select! {
-                _ = heartbeats.tick() => self.agents.values_mut().map(Agent::heartbeat).collect(),
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => self.finish_applications(),
-                _ = health_change.changed() => self.change_health(),
-                frame = socket.next() => match frame.context("the connection has ended")?? {
-                    Message::Binary(frame) => self.receive(&frame, replica)?,
-                    _ => Vec::new(),
-                },
-            };
-        }
-    }
-
-    fn receive(&mut self, frame: &[u8], replica: SocketAddr) -> anyhow::Result<Vec<AgentToServer>> {
-        let message = ServerToAgent::decode(frame.strip_prefix(&[0]).context("the message has no header")?)?;
-        if let Some(error) = message.error_response {
-            eprintln!("{replica} has refused an agent: {}", error.error_message);
-            bail!("refused");
-        }
-        let uid = InstanceUid::from_wire(&message.instance_uid).context("invalid instance UID")?;
-        let agent = self.agents.get_mut(&uid).context("unknown agent")?;
+        self.is_connected = true;
         let mut truth = self.truth.borrow_mut();
-        let mut needs_report = message.flags & ServerToAgentFlags::ReportFullState as u64 != 0;
-        if !agent.is_connected {
-            agent.is_connected = true;
-            truth.connected += 1;
-            // The last agent changes its health. Otherwise a status from before a kill would look true.
-            if truth.connected == truth.total {
-                truth.change_health(agent);
-                truth.complete_at = Some(Instant::now());
-                needs_report = true;
-            }
+        truth.connected += 1;
+        if truth.connected < truth.total {
+            return None;
         }
-        let mut replies = Vec::from_iter(needs_report.then(|| agent.full_report()));
-        if let Some(offer) = message.remote_config {
-            let version = version_of(&offer).context("the offer has no version")?;
-            truth.record_offer(&version, replica);
-            agent.status =
-                Some(RemoteConfigStatus { last_remote_config_hash: offer.config_hash, ..Default::default() });
-            replies.push(agent.report(RemoteConfigStatuses::Applying));
-            self.applications.retain(|application| application.uid != uid);
-            self.applications.push_back(Application { due: Instant::now() + APPLY_TIME, uid, version });
-        }
-        Ok(replies)
+        truth.complete_at = Some(Instant::now());
+        drop(truth);
+        // The last agent changes its health. Otherwise a status from before a kill would look true.
+        Some(self.change_health())
     }
 
-    fn change_health(&mut self) -> Vec<AgentToServer> {
-        let chosen = self.agents.values_mut().filter(|agent| agent.number % 100 == 0);
-        let change = |agent: &mut Agent| {
-            self.truth.borrow_mut().change_health(agent);
-            agent.full_report()
-        };
-        chosen.map(change).collect()
+    fn count_as_disconnected(&mut self) {
+        if self.is_connected {
+            self.is_connected = false;
+            self.truth.borrow_mut().connected -= 1;
+        }
     }
 
-    fn finish_applications(&mut self) -> Vec<AgentToServer> {
-        let (now, mut reports) = (Instant::now(), Vec::new());
-        let due = self.applications.partition_point(|application| application.due <= now);
-        for application in self.applications.drain(..due) {
-            let result = self.truth.borrow_mut().apply(application.version);
-            reports.extend(self.agents.get_mut(&application.uid).map(|agent| agent.report(result)));
-        }
-        reports
+    /// Returns whether the agent obeys [`Truth::health_change`].
+    pub fn is_unsteady(&self) -> bool {
+        self.number.is_multiple_of(100)
+    }
+
+    pub fn change_health(&mut self) -> ComponentHealth {
+        self.is_healthy = !self.is_healthy;
+        let mut truth = self.truth.borrow_mut();
+        truth.health_changes += 1;
+        truth.unhealthy = if self.is_healthy { truth.unhealthy - 1 } else { truth.unhealthy + 1 };
+        self.health()
+    }
+
+    fn begin_application(&mut self, offer: &AgentRemoteConfig, replica: &str) {
+        let version = version_of(offer).unwrap_or_default();
+        self.truth.borrow_mut().record_offer(&version, replica);
+        // A slice would keep the whole offer in memory.
+        let hash = Bytes::copy_from_slice(&offer.config_hash);
+        self.application = Some(Application { due: Instant::now() + APPLY_TIME, hash, version });
+    }
+
+    /// Returns when [`Self::finish_application`] has a result.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.application.as_ref().map(|application| application.due)
+    }
+
+    /// Returns the hash of the offer and its result, if that is due.
+    pub fn finish_application(&mut self, now: Instant) -> Option<(Bytes, Outcome)> {
+        let Application { hash, version, .. } = self.application.take_if(|application| application.due <= now)?;
+        Some((hash, self.truth.borrow_mut().apply(version)))
     }
 }
 
@@ -250,28 +163,22 @@ impl Truth {
         oldest_missing.map(Instant::elapsed).unwrap_or_default()
     }
 
-    fn change_health(&mut self, agent: &mut Agent) {
-        agent.is_healthy = !agent.is_healthy;
-        self.health_changes += 1;
-        self.unhealthy = if agent.is_healthy { self.unhealthy - 1 } else { self.unhealthy + 1 };
-    }
-
-    fn record_offer(&mut self, version: &str, replica: SocketAddr) {
+    fn record_offer(&mut self, version: &str, replica: &str) {
         if version.starts_with(REFUSED) {
             self.refusals.offers += 1;
             self.refusals.last_offer = Some(Instant::now());
         } else if self.refusals.first.is_some() {
-            self.refusals.first_rollback.entry(replica).or_insert_with(Instant::now);
+            self.refusals.first_rollback.entry(replica.into()).or_insert_with(Instant::now);
         }
     }
 
-    fn apply(&mut self, version: String) -> RemoteConfigStatuses {
+    fn apply(&mut self, version: String) -> Outcome {
         if version.starts_with(REFUSED) && self.applied.contains_key(&version) {
             self.refusals.first.get_or_insert_with(Instant::now);
-            return RemoteConfigStatuses::Failed;
+            return Outcome::Failed("the benchmark refuses this version".into());
         }
         self.applied.entry(version).or_default().push(Instant::now());
-        RemoteConfigStatuses::Applied
+        Outcome::Applied
     }
 }
 

@@ -4,25 +4,24 @@
 
 mod agents;
 mod cluster;
+mod gateway;
 mod replicas;
 
-use std::{cell::RefCell, fs::File, mem, path::PathBuf, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::RefCell, fs::File, mem, path::PathBuf, rc::Rc, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Parser;
 use opamp_operator_api::{agent_fleet::AgentFleetStatus, rollout::RolloutPhase};
-use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::{Value, json};
 use tokio::{
     task::{LocalSet, spawn_local},
     time::{Instant, sleep},
 };
-use tokio_rustls::TlsConnector;
 
 use self::{
-    agents::{Gateway, HEARTBEAT_INTERVAL, Truth},
+    agents::{Agent, HEARTBEAT_INTERVAL, Truth},
     cluster::{Cluster, SOAK},
+    gateway::{Balancer, Gateway},
     replicas::{Replica, ReplicaCommand},
 };
 
@@ -113,18 +112,14 @@ impl Benchmark {
 
     /// Connects all agents at once.
     async fn join(&self, arguments: &Arguments) -> anyhow::Result<()> {
-        let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(self.cluster.ca().await?.as_bytes()) {
-            roots.add(certificate?)?;
-        }
-        let tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
-        let tls = TlsConnector::from(Arc::new(tls));
-        let addresses: Rc<[_]> = self.replicas.iter().map(Replica::address).collect();
+        let addresses = self.replicas.iter().map(Replica::address).collect();
+        let balancer = Rc::new(Balancer::new(addresses, &self.cluster.ca().await?)?);
         let start = Instant::now();
+        let agent = |number| Agent::new(number, Rc::clone(&self.truth));
         for (number, first) in (0..arguments.agents).step_by(arguments.per_connection).enumerate() {
-            let agents = first..arguments.agents.min(first + arguments.per_connection);
-            let gateway = Gateway::new(number, agents, Rc::clone(&self.truth));
-            spawn_local(gateway.run(Rc::clone(&addresses), tls.clone()));
+            let agents = (first..arguments.agents.min(first + arguments.per_connection)).map(agent);
+            let health_change = self.truth.borrow().health_change.subscribe();
+            spawn_local(Gateway::new(number, agents, health_change).run(Rc::clone(&balancer)));
         }
 
         let mut lag = Duration::ZERO;
