@@ -220,7 +220,8 @@ integration: controlplane ## Run tests with a real API server (OPAMP_TEST_KUBECO
 
 # Runs the end-to-end tests that a filter selects. The harness decides how many of them run at the same time.
 end_to_end = clients=$$(tests/e2e/clients.sh) && eval "$$clients" && $(RAISE_FILE_LIMIT) && \
-  OPAMP_OPERATOR_BIN='$(OPERATOR)' cargo test --locked --workspace --test e2e -- --nocapture --test-threads 200 $(1)
+  NO_PROXY="127.0.0.0/8,$${NO_PROXY:-}" OPAMP_OPERATOR_BIN='$(OPERATOR)' OPAMP_SUPERVISOR_BIN='$(SUPERVISOR)' \
+  cargo test --locked --workspace --test e2e -- --nocapture --test-threads 200 $(1)
 BROWSER_TESTS := ui::
 PAGE_BENCHMARK := ui::page_for_10000_agents
 
@@ -234,11 +235,13 @@ browser: controlplane dist ## Run the end-to-end tests of the live page; needs C
 	$(call end_to_end,--skip $(PAGE_BENCHMARK) $(BROWSER_TESTS))
 
 .PHONY: bench
-bench: controlplane dist ## Measure CPU and memory per agent, and fleets of up to 100,000; needs two idle cores for 30 minutes (ROWS=word: only these rows)
+bench: controlplane dist ## Measure CPU and memory per agent, fleets of up to 100,000, and both supervisors; needs two idle cores for 30 minutes (ROWS=word: only these rows)
 	cargo build --locked --release -p opamp-bench
 	go -C tests/e2e/agents build -trimpath -o '$(abspath $(TARGET_DIR)/release)/opamp-go-server' ./server
 	ROWS='$(ROWS)' OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(TARGET_DIR)/release)/' tests/bench/run.sh
 	ROWS='$(ROWS)' OPAMP_OPERATOR_BIN='$(OPERATOR)' BENCH_BIN='$(abspath $(TARGET_DIR)/release)/' tests/bench/fleet.sh
+	ROWS='$(ROWS)' OPAMP_OPERATOR_BIN='$(OPERATOR)' OPAMP_SUPERVISOR_BIN='$(SUPERVISOR)' \
+	  BENCH_BIN='$(abspath $(TARGET_DIR)/release)/' tests/bench/supervisors.sh
 
 .PHONY: bench-page
 bench-page: controlplane dist ## Measure size, time and CPU of the live page for 10,000 agents; needs Chromium and two idle cores for four minutes

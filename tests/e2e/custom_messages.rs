@@ -12,11 +12,11 @@ use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 use crate::harness::{Scenario, caller::Caller, fleet, http, swarm::agents, system::free_address, wait_for};
 
 const SOON: Duration = Duration::from_secs(40);
-const PAUSE: &str = "io.opentelemetry.pause";
-const AUDIENCE: &str = "opamp.dev/agents/custommessages";
+pub(super) const PAUSE: &str = "io.opentelemetry.pause";
+pub(super) const AUDIENCE: &str = "opamp.dev/agents/custommessages";
 
 /// Starts a sink that answers `find_services`. Returns the instance UID, the type and the data of each event.
-async fn start_sink() -> (SocketAddr, mpsc::Receiver<String>) {
+pub(super) async fn start_sink() -> (SocketAddr, mpsc::Receiver<String>) {
     let (listener, (sender, events)) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), mpsc::channel(99));
     let address = listener.local_addr().unwrap();
     let service = service_fn(move |request: Request<Incoming>| {
@@ -38,7 +38,7 @@ async fn start_sink() -> (SocketAddr, mpsc::Receiver<String>) {
 }
 
 /// Creates the fleet, and the ServiceAccounts `console`, which may send messages, and `stranger`.
-fn prepare(scenario: &Scenario, sink: SocketAddr) {
+pub(super) fn prepare(scenario: &Scenario, sink: SocketAddr) {
     let (mut edge, sink) = (fleet("edge").build(), json!({"url": format!("http://{sink}/")}));
     edge["spec"]["customCapabilities"] =
         json!([{"capability": PAUSE, "sink": sink}, {"capability": "io.opentelemetry.discovery", "sink": sink}]);
@@ -57,10 +57,10 @@ fn prepare(scenario: &Scenario, sink: SocketAddr) {
 }
 
 #[derive(Clone)]
-struct MessageClient {
-    caller: Caller,
-    namespace: String,
-    token: String,
+pub(super) struct MessageClient {
+    pub caller: Caller,
+    pub namespace: String,
+    pub token: String,
 }
 
 impl MessageClient {
@@ -71,7 +71,7 @@ impl MessageClient {
         self.caller.send((http::head("POST", &path, &headers) + "logs").as_bytes()).await.unwrap().status
     }
 
-    async fn post_until(&self, uid: &str, expected: u16) {
+    pub(super) async fn post_until(&self, uid: &str, expected: u16) {
         wait_for(&format!("the status is {expected}"), SOON, async || {
             let status = self.post(uid, PAUSE, "pause").await;
             if status == expected { Ok(()) } else { Err(status.to_string()) }
@@ -80,7 +80,7 @@ impl MessageClient {
     }
 }
 
-fn token(scenario: &Scenario, account: &str, audience: &str) -> String {
+pub(super) fn token(scenario: &Scenario, account: &str, audience: &str) -> String {
     let arguments = ["-n", &scenario.namespace, "create", "token", account, "--audience", audience];
     format!("Bearer {}", scenario.cluster.kubectl(&arguments, "").trim())
 }

@@ -7,6 +7,7 @@ mod harness;
 
 mod attacks;
 mod broken_configs;
+mod client_library;
 mod clients;
 mod collectors;
 mod commands;
@@ -22,6 +23,7 @@ mod issuers;
 mod kills;
 mod memory;
 mod outage;
+mod own_supervisor;
 mod own_telemetry;
 mod packages;
 mod plan;
