@@ -102,9 +102,24 @@ impl Credentials {
         ways
     }
 
-    /// The newest settings have failed, and the server has answered to those in use.
-    pub fn give_up_newest(&mut self, in_use: &ServerSettings) {
-        self.candidate = None;
+    /// The newest settings have failed, and the server has answered to those in use. A new certificate in them becomes a
+    /// candidate of its own: as long as an endpoint is wrong, each renewal comes with it.
+    pub fn give_up_newest(&mut self, in_use: &ServerSettings, local: &ServerSettings) {
+        if let Some(failed) = self.candidate.take()
+            && failed.certificate.is_some()
+            && failed.certificate != in_use.certificate
+        {
+            let working = match &self.accepted {
+                Some(accepted) if self.accepted_settings(local) == *in_use => accepted.clone(),
+                Some(_) | None => OpAmpConnectionSettings {
+                    destination_endpoint: local.endpoint.clone(),
+                    heartbeat_interval_seconds: in_use.heartbeat_interval.as_secs(),
+                    ..OpAmpConnectionSettings::default()
+                },
+            };
+            let candidate = OpAmpConnectionSettings { certificate: failed.certificate.clone(), ..working };
+            self.candidate = (candidate != failed).then_some(candidate);
+        }
         if !self.certificates().any(|offered| in_use.certificate.as_ref() == Some(offered)) {
             self.renew_at = 0;
         }
@@ -238,6 +253,16 @@ mod tests {
     fn certificate_for_another_key_is_refused() {
         let mut offer = issued(&PrivateKey::generate().unwrap().to_pem());
         assert_eq!(with_candidate().add_keys(&mut offer), Err(SettingsError::KeyMissing));
+    }
+
+    #[test]
+    fn certificate_that_came_with_a_wrong_endpoint_is_tried_once_at_the_working_one() {
+        let mut credentials = with_candidate();
+        credentials.give_up_newest(&local(), &local());
+        let second = credentials.first_choice(&local());
+        assert!(second.endpoint == "wss://local" && second.certificate.is_some());
+        credentials.give_up_newest(&local(), &local());
+        assert_eq!(credentials.first_choice(&local()), local());
     }
 
     #[test]

@@ -142,11 +142,18 @@ impl<'a> Connection<'a> {
             }
             Err(failure) => {
                 self.preferred = None;
-                self.credentials.give_up_newest(&self.client.settings());
+                self.credentials.give_up_newest(&self.client.settings(), &self.local);
                 Outcome::Failed(format!("{failure}; the supervisor uses its previous settings"))
             }
         };
-        if is_about_offer { self.finish_opamp(outcome) } else { self.store() }
+        if is_about_offer {
+            self.finish_opamp(outcome);
+        } else {
+            self.store();
+        }
+        if self.credentials.candidate.is_some() {
+            self.prefer_first_choice();
+        }
     }
 
     fn accept_candidate(&mut self) {

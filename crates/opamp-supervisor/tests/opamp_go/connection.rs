@@ -219,6 +219,21 @@ fn an_agent_whose_certificate_is_refused_enrols_again_with_its_token() {
 }
 
 #[test]
+fn a_certificate_that_comes_with_a_wrong_endpoint_is_used_at_the_working_one() {
+    let server = Server::start(Scheme::Wss);
+    server.take_certificate_requests();
+    let machine = Machine::new(&server);
+    let _supervisor = machine.connect(&server);
+    let certificate = server.authority.sign(&server.certificate_request(), Authority::LIFETIME);
+    let offer = offers::connection("wss://127.0.0.1:1/v1/opamp", Some(certificate.clone()));
+
+    server.offer(&offer).unwrap_err();
+
+    server.receive_with("the certificate", |event| event.has_certificate(&certificate));
+    assert!(server.outcome(&offer).is_some_and(|outcome| outcome.is_err()));
+}
+
+#[test]
 fn an_offer_cannot_turn_off_tls() {
     let server = Server::start(Scheme::Wss);
     let plain = Server::start(Scheme::Ws);
