@@ -101,13 +101,15 @@ impl ServerSettings {
         if offer.certificate.as_ref().is_some_and(|certificate| certificate.private_key.is_empty()) {
             return Err(SettingsError::KeyMissing);
         }
+        // The name belongs to the certificate of one server.
+        let server_name = if offer.destination_endpoint == self.endpoint { self.server_name.clone() } else { None };
         let mut settings = Self {
             endpoint: offer.destination_endpoint.clone(),
             headers: offer.headers.clone().unwrap_or_default().headers,
             token_file: None,
             certificate: offer.certificate.clone(),
             tls: offer.tls.as_ref().unwrap_or(&self.tls).clone(),
-            server_name: self.server_name.clone().filter(|_| offer.destination_endpoint == self.endpoint),
+            server_name,
             proxy: offer.proxy.as_ref().or(self.proxy.as_ref()).cloned(),
             heartbeat_interval: Duration::from_secs(offer.heartbeat_interval_seconds),
         };

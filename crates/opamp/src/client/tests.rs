@@ -514,6 +514,15 @@ fn settings_that_stop_working_get_a_way_back() {
 }
 
 #[test]
+fn name_of_the_server_is_kept_only_for_its_endpoint() {
+    let own = ServerSettings { server_name: Some("name".into()), ..ServerSettings::new("wss://own") };
+    for (endpoint, expected) in [("wss://own", Some("name")), ("wss://other", None)] {
+        let offer = OpAmpConnectionSettings { destination_endpoint: endpoint.into(), ..<_>::default() };
+        assert_eq!(own.with_offer(&offer).unwrap().server_name.as_deref(), expected, "{endpoint}");
+    }
+}
+
+#[test]
 fn offer_cannot_turn_off_tls() {
     let plain = OpAmpConnectionSettings { destination_endpoint: "ws://offered".into(), ..<_>::default() };
     let tls = Some(TlsConnectionSettings { insecure_skip_verify: true, ..<_>::default() });
