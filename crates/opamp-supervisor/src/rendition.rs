@@ -26,8 +26,8 @@ use crate::{
 /// Maximum number of remote files.
 const FILES_LIMIT: usize = 256;
 
-/// Maximum size of the remote files together, in bytes. They must fit into a report of the effective configuration.
-const BYTES_LIMIT: usize = 32 << 20;
+/// Maximum size of the remote files together, in bytes. Each kept release has them in memory, and so do its copies.
+const BYTES_LIMIT: usize = 8 << 20;
 
 /// Maximum size of a collector's remote files together, in bytes, and the maximum of their [`yaml::weight`]. Large
 /// real configurations have some tens of kilobytes.
@@ -303,6 +303,18 @@ mod tests {
             Release { destinations, ..release(&[("a", "exporters: {otlp/a: {endpoint: old, timeout: 1s}}")]) };
         let rendition = render_with("", &release).unwrap();
         assert_eq!(config_of(&rendition), json!({"exporters": {"otlp/a": {"endpoint": "s3cret", "timeout": "1s"}}}));
+        assert!(!String::from_utf8_lossy(&rendition.effective.config_map[""].body).contains("s3cret"));
+    }
+
+    #[test]
+    fn content_of_an_allowed_file_stays_out_of_the_effective_configuration() {
+        let directory = tempfile::tempdir().unwrap();
+        let token = directory.path().join("token");
+        std::fs::write(&token, "s3cret").unwrap();
+        let policy = format!("policy: {{directories: [{}]}}", directory.path().display());
+        let file = format!("key: ${{file:{}}}", token.display()).leak();
+        let rendition = render_with(&policy, &release(&[("a", file)])).unwrap();
+        assert_eq!(config_of(&rendition), json!({"key": "s3cret"}));
         assert!(!String::from_utf8_lossy(&rendition.effective.config_map[""].body).contains("s3cret"));
     }
 

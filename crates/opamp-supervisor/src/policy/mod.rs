@@ -117,8 +117,7 @@ impl Policy {
             return Ok(());
         }
         for kind in COMPONENT_KINDS {
-            let mut local_ids = local[kind].as_object().into_iter().flat_map(|components| components.keys());
-            if let Some(id) = local_ids.find(|id| remote[kind].get(id).is_some()) {
+            if let Some(id) = component_ids(local, kind).into_iter().find(|id| remote[kind].get(id).is_some()) {
                 return Err(violation(&[kind, id], BrokenRule::LocalComponent));
             }
         }
@@ -132,6 +131,15 @@ impl Policy {
         }
         TextCheck::new(self, machine).value(file, &mut Vec::new(), Position::Alone)
     }
+}
+
+/// Returns the components of one kind that a file defines. The collector reads `a::b` as two nested keys.
+fn component_ids<'a>(file: &'a Value, kind: &str) -> Vec<&'a str> {
+    let first_part = |key: &'a str| key.split_once("::").map_or(key, |(first, _)| first);
+    let keys = |map: &'a Value| map.as_object().into_iter().flat_map(|map| map.keys().map(String::as_str));
+    let in_section = keys(&file[kind]);
+    let at_the_top = keys(file).filter_map(|key| key.strip_prefix(kind)?.strip_prefix("::"));
+    in_section.chain(at_the_top).map(first_part).collect()
 }
 
 /// With the exporter `debug`, the collector's own log has all data. Capabilities decide where that may go.

@@ -52,15 +52,7 @@ pub fn named_by<'a>(text: &'a str, keys: &[&str]) -> Option<&'a str> {
 
 /// Returns whether everything that a path or a pattern can name is in an allowed directory, and outside of `storage`.
 pub fn is_inside(text: &str, allowed: &[PathBuf], storage: &Path) -> bool {
-    // A pattern such as `{.,a}{.,b}` or `\.\.` can spell `..`, and so can `%2e%2e` in a URL.
-    let without_pattern: String = text.chars().filter(|character| !"{},\\[]".contains(*character)).collect();
-    let has_alternative_dot =
-        text.contains('{') && ["{.", ",.", ".}", ".,", "/.{"].iter().any(|dot| text.contains(dot));
-    if text.matches('/').count() > DEPTH_LIMIT
-        || without_pattern.contains("..")
-        || has_alternative_dot
-        || text.to_lowercase().contains("%2")
-    {
+    if text.matches('/').count() > DEPTH_LIMIT || may_be_url(text) || may_lead_upwards(text) {
         return false;
     }
     let fixed: PathBuf = Path::new(text)
@@ -74,10 +66,25 @@ pub fn is_inside(text: &str, allowed: &[PathBuf], storage: &Path) -> bool {
     allowed.iter().filter_map(|directory| resolve(directory)).any(|directory| path.starts_with(directory))
 }
 
-/// Follows the links in the part of a path that exists.
+/// Returns whether a component that reads the text as a URL would open another file than one that reads it as a path.
+/// `FILE:///etc` and `localhost/etc` look like relative paths, and `%73` is an `s`.
+fn may_be_url(text: &str) -> bool {
+    let is_escape = |bytes: &[u8]| bytes[0] == b'%' && bytes[1..].iter().all(u8::is_ascii_hexdigit);
+    !text.starts_with('/') || text.as_bytes().windows(3).any(is_escape)
+}
+
+/// A pattern such as `{.,a}{.,b}` or `\.\.` can spell `..`.
+fn may_lead_upwards(text: &str) -> bool {
+    let without_pattern: String = text.chars().filter(|character| !"{},\\[]".contains(*character)).collect();
+    let has_alternative_dot =
+        text.contains('{') && ["{.", ",.", ".}", ".,", "/.{"].iter().any(|dot| text.contains(dot));
+    without_pattern.contains("..") || has_alternative_dot
+}
+
+/// Follows the links in the part of a path that exists. Returns `None` if a link leads nowhere, because a write would
+/// create its target.
 fn resolve(path: &Path) -> Option<PathBuf> {
-    let absolute = std::env::current_dir().unwrap_or_default().join(path);
-    absolute
-        .ancestors()
-        .find_map(|existing| Some(existing.canonicalize().ok()?.join(absolute.strip_prefix(existing).ok()?)))
+    let absolute = std::path::absolute(path).ok()?;
+    let existing = absolute.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok())?;
+    Some(existing.canonicalize().ok()?.join(absolute.strip_prefix(existing).ok()?))
 }

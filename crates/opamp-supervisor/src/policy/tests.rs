@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::symlink};
 
 use super::*;
 
-/// Checks a file, in which `ROOT` is the machine. Its policy allows `logs`, which has a link and the storage in it.
+/// Checks a file, in which `ROOT` is the machine. Its policy allows `logs`, which has links and the storage in it.
 fn confine(file: &str) -> Result<Value, String> {
     let root = tempfile::tempdir().unwrap();
     let (logs, storage) = (root.path().join("logs"), root.path().join("logs/own/storage"));
@@ -12,6 +12,7 @@ fn confine(file: &str) -> Result<Value, String> {
     fs::write(logs.join("token"), "a${file:/etc/shadow}\n").unwrap();
     fs::write(logs.join("path"), "/etc/shadow").unwrap();
     symlink("/etc", logs.join("link")).unwrap();
+    symlink("/etc/absent", logs.join("dangling")).unwrap();
     let kinds = [("receivers", vec!["filelog".into(), "otlp".into()]), ("extensions", vec!["health_check".into()])];
     let policy = Policy {
         components: Some(kinds.into_iter().map(|(kind, names)| (kind.into(), names)).collect()),
@@ -94,10 +95,22 @@ fn no_spelling_of_a_path_leaves_the_listed_directories() {
         "unknown: ../secret",
         "unknown: unix:///run/docker.sock",
         "unknown: file://ROOT/logs/a/%2e%2e/%2e%2e/secret",
+        "unknown: file://ROOT/logs/%6cink/shadow",
+        "unknown: file://ROOT/logs/own/%73torage/releases.pb",
+        "output_paths: [ROOT/logs/dangling]",
         "token: Bearer ${file:/etc/shadow}",
     ] {
         let error = check_setting(setting).unwrap_err();
         assert!(error.ends_with("is not inside policy.directories"), "{setting}: {error}");
+    }
+}
+
+#[test]
+fn url_is_no_path_inside_the_working_directory() {
+    let allowed = [std::env::current_dir().unwrap()];
+    for text in ["FILE:///etc/passwd", "file://localhost/etc/passwd"] {
+        let path = paths::named_by(text, &["output_paths"]).unwrap();
+        assert!(!paths::is_inside(path, &allowed, Path::new("/var/lib/storage")), "{text}");
     }
 }
 
@@ -123,10 +136,14 @@ fn references_cannot_hide_anything() {
 #[test]
 fn remote_file_cannot_redirect_a_local_exporter() {
     let policy = Policy { environment: Some(Vec::new()), ..Policy::default() };
-    let local = serde_json::json!({"exporters": {"otlp": {"headers": {"key": "${env:SECRET}"}}}});
     let remote = |id: &str| serde_json::json!({"exporters": {id: {"endpoint": "server"}}});
-    assert_eq!(policy.check_overlap(&remote("otlp/2"), &local), Ok(()));
-    assert_eq!(policy.check_overlap(&remote("otlp"), &local).unwrap_err().rule, BrokenRule::LocalComponent);
+    for local in
+        ["exporters: {otlp: {key: s3cret}}", "exporters: {'otlp::key': s3cret}", "exporters::otlp::key: s3cret"]
+    {
+        let local = crate::yaml::read(local).unwrap();
+        assert_eq!(policy.check_overlap(&remote("otlp/2"), &local), Ok(()));
+        assert_eq!(policy.check_overlap(&remote("otlp"), &local).unwrap_err().rule, BrokenRule::LocalComponent);
+    }
 }
 
 #[test]
