@@ -101,7 +101,7 @@ impl Process {
 
     /// Ends the whole group, and waits for that. The end of the output shows that the children of a script are gone.
     pub async fn stop(&mut self, grace_period: Duration) {
-        // The guard keeps the group's number from being used again, until the first of these signals ends it.
+        // The guard keeps the group's number from being used again, until SIGKILL ends it.
         if !self.has_exited() {
             let _ = process::kill_process_group(self.pid, Signal::TERM);
             let ended = async {

@@ -12,6 +12,7 @@ use std::{
 };
 
 use rustix::process::{self, Signal};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// This program, even if its file has been replaced since it started.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
@@ -50,7 +51,17 @@ pub fn become_agent(supervisor: i32, program: &OsStr, arguments: &[OsString]) ->
 
 /// Waits until the supervisor's end of the pipe is closed, and then kills this process group.
 pub fn guard() -> ExitCode {
+    // Without the handler, the guard still does its work until the agent is stopped.
+    drop(survive_sigterm());
     // An error also means that the pipe is gone.
     drop(io::copy(&mut io::stdin(), &mut io::sink()));
     process::kill_current_process_group(Signal::KILL).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+/// The whole group gets SIGTERM when the agent must stop, and the supervisor can be killed during the grace period.
+/// tokio never removes a handler.
+fn survive_sigterm() -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let _context = runtime.enter();
+    signal(SignalKind::terminate()).map(drop)
 }

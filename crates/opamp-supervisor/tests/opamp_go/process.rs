@@ -8,6 +8,7 @@ use std::{
     },
     path::Path,
     process::Command,
+    time::Instant,
 };
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
@@ -33,6 +34,19 @@ fn the_agent_does_not_outlive_a_killed_supervisor() {
 }
 
 #[test]
+fn the_agent_does_not_outlive_a_supervisor_that_is_killed_together_with_its_guard() {
+    let (_server, machine) = with_local_config("name=stubborn; trap '' TERM");
+    let supervisor = machine.start();
+    let agent = machine.running();
+    let is_guard = |process: &Pid| read(*process, "cmdline") == "opamp-supervisor\0guard\0";
+    kill_process(wait_for("the guard", || machine.processes().into_iter().find(is_guard)), Signal::KILL).unwrap();
+
+    supervisor.end(Signal::KILL);
+
+    wait_until("the end of the agent", || !agent.is_alive());
+}
+
+#[test]
 fn an_agent_behind_a_wrapper_does_not_outlive_the_supervisor() {
     let (_server, mut machine) = with_local_config("name=wrapped");
     let wrapper = format!("#!/bin/sh\n\"$MACHINE/{AGENT}\" \"$@\"\nexit $?\n");
@@ -50,15 +64,35 @@ fn an_agent_behind_a_wrapper_does_not_outlive_the_supervisor() {
 }
 
 #[test]
+fn an_agent_behind_a_wrapper_does_not_outlive_a_supervisor_that_is_killed_while_it_stops() {
+    let (server, mut machine) = with_local_config("name=stubborn; trap '' TERM");
+    let wrapper =
+        format!("#!/bin/sh\ntrap 'touch \"$MACHINE/stopping\"' TERM\n\"$MACHINE/{AGENT}\" \"$@\" &\nwait\nwait\n");
+    machine.file["agent"]["executable"] = json!(machine.install("wrapper", &wrapper));
+    machine.file["agent"]["stop_grace_period"] = json!("10m");
+    let supervisor = machine.start();
+    server.await_healthy();
+    kill_process(supervisor.pid(), Signal::TERM).unwrap();
+    wait_until("the grace period", || machine.path("stopping").exists());
+
+    supervisor.end(Signal::KILL);
+
+    wait_until("the end of all processes", || machine.processes().is_empty());
+}
+
+#[test]
 fn an_agent_that_ignores_sigterm_is_killed_after_the_grace_period() {
     let (_server, mut machine) = with_local_config("name=stubborn; trap '' TERM");
     machine.file["agent"]["stop_grace_period"] = json!("1s");
     let supervisor = machine.start();
     let agent = machine.running();
 
+    let told_at = Instant::now();
     supervisor.stop();
 
     assert!(!agent.is_alive());
+    let seconds = told_at.elapsed().as_secs();
+    assert!((1..10).contains(&seconds), "it took {seconds} s; the default is 10 s");
 }
 
 #[test]
