@@ -13,11 +13,15 @@ use rustls_pki_types::PrivateKeyDer;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
+    time::timeout,
 };
 use tokio_rustls::TlsAcceptor;
 use tokio_tungstenite::{accept_async, tungstenite::Message};
 
 use super::*;
+
+/// Only a test that fails waits this long.
+const PATIENCE: Duration = Duration::from_secs(90);
 
 /// A listener, and settings that lead to it.
 async fn listen(scheme: &str) -> (TcpListener, ServerSettings) {
@@ -31,7 +35,7 @@ fn start(settings: ServerSettings) -> Client {
 }
 
 async fn accept(listener: &TcpListener) -> TcpStream {
-    listener.accept().await.unwrap().0
+    timeout(PATIENCE, listener.accept()).await.unwrap().unwrap().0
 }
 
 /// Returns the head of a request in lower case, and its body.
@@ -60,7 +64,7 @@ fn gzip(plain: &[u8]) -> Vec<u8> {
 
 async fn failure_of(client: &Client) -> ConnectionFailure {
     loop {
-        if let Event::ConnectionFailed { failure, .. } = client.next_event().await {
+        if let Event::ConnectionFailed { failure, .. } = timeout(PATIENCE, client.next_event()).await.unwrap() {
             return failure;
         }
     }
@@ -113,7 +117,9 @@ async fn status_of_a_response_tells_refusal_from_overload_on_both_transports() {
 
 #[tokio::test]
 async fn hostile_response_fails_alone() {
-    let bomb = gzip(&vec![0; 1 << 20]).repeat(2 * (MESSAGE_LIMIT >> 20));
+    let mut bomb = gzip(&vec![0; 1 << 20]).repeat(2 * (MESSAGE_LIMIT >> 20));
+    // A client that reads to the end would complain about this instead.
+    bomb.extend_from_slice(b"this is no gzip");
     for (head, body, expected) in [
         (GZIP, bomb, "the server's message exceeds 67108864 bytes"),
         ("200 OK\r\ncontent-type: application/x-protobuf", vec![0; MESSAGE_LIMIT + 1], "the server's message exceeds"),

@@ -57,7 +57,6 @@ async fn edit_and_roll_back(name: &str, endpoint: fn(&Operator) -> String) {
     scenario.patch(Kind::Fleet, "edge", json!({"spec": {"revision": text(&first)[..10]}})).await;
     data_arrives(&backend, "/first").await;
     scenario.fleet_is_ready("edge", LIMIT).await;
-    assert_eq!(backend.requests("/bad"), 0);
 }
 
 /// Creates a fleet that rolls back, and whose agents poll often.

@@ -86,13 +86,32 @@ mod tests {
     }
 
     #[test]
-    fn signature_of_any_listed_key_is_accepted_in_each_encoding() {
+    fn signature_of_any_listed_key_is_accepted_in_base64_and_in_der() {
         let (key, der) = sign(b"file");
         let keys = [sign(b"other").0, key];
-        let text = STANDARD.encode(&der);
-        let bundle = format!(r#"{{"messageSignature": {{"signature": "{text}"}}}}"#);
-        for signature in [der, format!("{text}\n").into(), bundle.into()] {
+        for signature in [STANDARD.encode(&der).into(), der] {
             assert!(verify(&Sha256::digest("file"), &signature, &keys).is_ok());
+        }
+    }
+
+    /// cosign has signed a file with the content `collector`.
+    #[test]
+    fn output_of_cosign_is_accepted() {
+        const KEY: &str = "-----BEGIN PUBLIC KEY-----
+MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAE/fuCRJbmfd0jVHygIITWXg99Mo5d
+5QVYaEXIvgpp1iUrqz30GONYLUO8+7G2cADpApzgqr0fUWS3rkbc49zvKw==
+-----END PUBLIC KEY-----
+";
+        const OF_3_0: &str =
+            "MEUCIAs+brcSq96FiOn+Y9PGOTs5tZdePksNr+JbOSFApgy6AiEAiA9xWhlX5cAWhTTnLPbuq7h7iQOSf4WGhbVf0B+sTb8=\n";
+        const BUNDLE_OF_2_6: &str = r#"{"base64Signature":"MEQCICWHoVA88mPSPHIl7lhDdpzcfFL6xrL2IqNg4W4G4ArsAiAuz3duIPFSMwokjoBXW1L2dzARQs6PaH0sRfllWmsJ1g=="}"#;
+        const BUNDLE_OF_3_0: &str = r#"{"mediaType":"application/vnd.dev.sigstore.bundle.v0.3+json",
+            "verificationMaterial":{"publicKey":{"hint":"edYPLzXDsVDRBfAtQe/Xl86u4hmdyUSD+p7cS/agEs0="}},
+            "messageSignature":{"messageDigest":{"algorithm":"SHA2_256", "digest":"Bzb9W3zHq33+gh06F/k/JjRJd3AjJIYVXJyIEyHE0iw="},
+            "signature":"MEQCIBlMHBFtAk0iKO6dXEm/pDk3MxmDnkSM+23LsaTcjtQ8AiB+7IJjsjfQOoJz5r18bb6CM5E/K2wO1KVa6vGcXNtWaw=="}}"#;
+        let keys = [PackageKey::from_pem(KEY).unwrap()];
+        for signature in [OF_3_0, BUNDLE_OF_2_6, BUNDLE_OF_3_0] {
+            assert!(verify(&Sha256::digest("collector"), signature.as_bytes(), &keys).is_ok(), "{signature}");
         }
     }
 

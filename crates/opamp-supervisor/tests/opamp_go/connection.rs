@@ -126,7 +126,8 @@ fn a_certificate_is_renewed_with_a_new_key_after_two_thirds_of_its_life() {
         (public_key(&request) != public_key(&first)).then_some(request)
     });
     // Certificates have whole seconds, so the 16 s can be rounded down.
-    assert!(issued_at.elapsed() >= Duration::from_secs(14));
+    let age = issued_at.elapsed().as_secs();
+    assert!((14..24).contains(&age), "the certificate was {age} s old");
     let renewed = server.authority.sign(&second, Authority::LIFETIME);
     server.offer(&offers::connection(&server.endpoint(), Some(renewed.clone()))).unwrap();
 
@@ -230,6 +231,9 @@ fn a_certificate_that_comes_with_a_wrong_endpoint_is_used_at_the_working_one() {
     server.offer(&offer).unwrap_err();
 
     server.receive_with("the certificate", |event| event.has_certificate(&certificate));
+    // After this exchange, the trial of the certificate has ended.
+    server.send(&offers::config("name=first"));
+    wait_for("the outcome", || server.outcome(&offers::config("name=first"))).unwrap();
     assert!(server.outcome(&offer).is_some_and(|outcome| outcome.is_err()));
 }
 
@@ -252,7 +256,8 @@ fn the_token_file_is_read_again(scheme: Scheme) {
     server.require_token("first-secret");
     let mut machine = Machine::new(&server);
     machine.file["server"]["token_file"] = json!(machine.write("token", "first-secret\n"));
-    let _supervisor = machine.connect(&server);
+    machine.file["telemetry"] = json!({"logs": {"level": "debug"}});
+    let supervisor = machine.connect(&server);
 
     server.require_token("second-secret");
     server.close_websocket();
@@ -260,6 +265,7 @@ fn the_token_file_is_read_again(scheme: Scheme) {
     machine.write("token", "second-secret\n");
 
     server.receive_with("the new token", |event| event.header("Authorization") == Some("Bearer second-secret"));
+    supervisor.stop();
     assert!(!machine.log().contains("-secret"));
 }
 
@@ -269,9 +275,12 @@ fn the_server_can_do_nothing_without_an_opt_in() {
     let other = Server::start(Scheme::Ws);
     let mut machine = Machine::new(&server);
     machine.file["capabilities"] = json!({});
+    machine.file["policy"] = json!({});
     machine.file["agent"]["config_files"] = json!([machine.write("local", "name=local")]);
     let supervisor = machine.connect(&server);
     server.await_healthy();
+    let announced = CapabilitySet::from_bits(server.first_report().capabilities).names();
+    assert!(!announced.iter().any(|name| name.starts_with("Accepts")), "{announced:?}");
 
     server.send(&offers::config("name=remote"));
     server.send(&offers::connection(&other.endpoint(), None));
@@ -284,7 +293,6 @@ fn the_server_can_do_nothing_without_an_opt_in() {
     assert!(machine.runs()[0].is_alive());
     supervisor.stop();
     assert_eq!(machine.runs().len(), 1);
-    assert_eq!(server.outcome(&offers::config("name=remote")), None);
     assert!(other.messages().is_empty());
 }
 

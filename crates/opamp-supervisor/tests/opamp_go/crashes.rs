@@ -81,7 +81,7 @@ fn a_local_file_is_the_way_back_even_if_the_first_offer_comes_before_it_is_ready
     server.offer(&offers::config("name=remote; [ ! -e \"$MACHINE/broken\" ] || exit 1")).unwrap();
 
     machine.write("broken", "");
-    rustix::process::kill_process(machine.await_run("remote").pid, rustix::process::Signal::KILL).unwrap();
+    kill_process(machine.await_run("remote").pid, Signal::KILL).unwrap();
 
     machine.await_run("local");
 }
@@ -98,6 +98,44 @@ fn an_agent_that_never_becomes_ready_returns_to_the_previous_release() {
 
     assert_contains(&reason, "start_timeout");
     machine.await_run("first");
+}
+
+#[test]
+fn an_agent_that_exits_right_after_it_is_ready_has_failed() {
+    let server = Server::start(Scheme::Ws);
+    let mut machine = Machine::new(&server);
+    machine.file["agent"]["settle_time"] = json!("60s");
+    let _supervisor = machine.connect(&server);
+
+    let outcome = server.offer(&offers::config("echo 'the agent is ready'; sleep 1; echo 'out of luck' >&2; exit 1"));
+
+    assert_contains(&outcome.unwrap_err(), "out of luck");
+    assert!(server.messages().into_iter().filter_map(|message| message.health).all(|health| !health.healthy));
+}
+
+#[test]
+fn the_probe_decides_when_an_agent_is_ready_and_whether_it_stays_healthy() {
+    let server = Server::start(Scheme::Ws);
+    let mut probed = Server::start(Scheme::Http);
+    let mut machine = Machine::new(&server);
+    machine.file["agent"]["ready"] = json!(probed.url("/files/ready"));
+    let _supervisor = machine.connect(&server);
+    let config = offers::config("name=first");
+    server.send(&config);
+    wait_until("four probes in vain", || probed.requests().len() >= 4);
+    assert_eq!(server.outcome(&config), None);
+
+    probed.publish("ready", b"");
+    wait_for("the outcome", || server.outcome(&config)).unwrap();
+    server.await_healthy();
+
+    server.forget();
+    probed.stop();
+    let health = server.receive("an unhealthy agent", |message| message.health.filter(|health| !health.healthy));
+    assert_contains(&health.last_error, "the probe fails");
+    probed.restart();
+    server.await_healthy();
+    assert_eq!(machine.runs().len(), 1);
 }
 
 #[test]

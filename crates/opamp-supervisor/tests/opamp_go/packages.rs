@@ -1,15 +1,23 @@
 //! Packages of the shell agent: only what is signed runs, and only inside of the storage directory.
 
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Write as _},
+    mem,
+    net::TcpListener,
+};
+
 use flate2::{Compression, write::GzEncoder};
 use opamp::{
     capabilities::CapabilitySet,
-    messages::{AgentCapabilities, DownloadableFile, PackageStatusEnum, PackagesAvailable, ServerToAgent},
+    messages::{AgentCapabilities, DownloadableFile, PackageStatusEnum, PackageType, PackagesAvailable, ServerToAgent},
 };
 use serde_json::json;
 use tar::{EntryType, Header};
 
 use crate::harness::{
-    AGENT, Machine, Scheme, Server, Supervisor, assert_contains, offers, shell_agent, wait_for, wait_until,
+    AGENT, Machine, Scheme, Server, Supervisor, assert_contains, free_address, offers, shell_agent, wait_for,
+    wait_until,
 };
 
 over!(an_archive_upgrades_the_agent_and_an_empty_offer_undoes_it, ws: Ws, https: Https);
@@ -63,7 +71,7 @@ fn an_executable_that_has_changed_on_the_disk_is_not_run_but_fetched_again() {
     supervisor.stop();
     let installed =
         machine.files().into_iter().find(|file| file.starts_with(machine.storage()) && file.ends_with(AGENT));
-    std::fs::write(installed.unwrap(), shell_agent("6.6.6")).unwrap();
+    fs::write(installed.unwrap(), shell_agent("6.6.6")).unwrap();
 
     let _supervisor = machine.reconnect(&server);
     assert_eq!(machine.await_run("first").version, "1.0.0");
@@ -151,6 +159,19 @@ fn without_a_local_key_nothing_is_installed() {
 }
 
 #[test]
+fn an_addon_is_refused() {
+    let server = Server::start(Scheme::Ws);
+    let machine = Machine::new(&server);
+    let _supervisor = configure(&machine, &server);
+    let mut offer = offers::package("2.0.0", server.publish("agent", marking_agent().as_bytes()));
+    offer.packages_available.as_mut().unwrap().packages.get_mut(offers::PACKAGE).unwrap().set_type(PackageType::Addon);
+
+    assert_contains(&server.offer(&offer).unwrap_err(), "no addon");
+
+    assert_nothing_is_installed(&machine);
+}
+
+#[test]
 fn an_interrupted_download_reports_progress_and_resumes() {
     let server = Server::start(Scheme::Ws);
     let machine = Machine::new(&server);
@@ -178,6 +199,45 @@ fn a_download_resumes_after_a_restart() {
     server.offer(&package).unwrap();
     assert_eq!(machine.running().version, "2.0.0");
     assert_eq!(server.requests()[0].header("Range"), Some(format!("bytes={HALF}-").as_str()));
+}
+
+#[test]
+fn a_download_begins_again_if_its_first_part_is_damaged() {
+    let server = Server::start(Scheme::Ws);
+    let machine = Machine::new(&server);
+    let supervisor = configure(&machine, &server);
+    let package = stall_halfway(&server);
+    supervisor.stop();
+    let part = machine.files().into_iter().find(|file| file.extension() == Some("download".as_ref()));
+    fs::write(part.unwrap(), vec![0; HALF]).unwrap();
+
+    let _supervisor = machine.reconnect(&server);
+
+    server.offer(&package).unwrap();
+    assert_eq!(machine.running().version, "2.0.0");
+}
+
+#[test]
+fn the_offered_headers_do_not_follow_a_redirect_to_another_host() {
+    let server = Server::start(Scheme::Ws);
+    let machine = Machine::new(&server);
+    let _supervisor = configure(&machine, &server);
+    let store = TcpListener::bind(free_address()).unwrap();
+    store.set_nonblocking(true).unwrap();
+    let mut file = server.publish("agent", shell_agent("2.0.0").as_bytes());
+    let location = mem::replace(&mut file.download_url, format!("http://{}/agent", store.local_addr().unwrap()));
+    file.headers = Some(offers::header("X-Key", "secret"));
+    let package = offers::package("2.0.0", file);
+
+    server.send(&package);
+    let (mut stream, _) = wait_for("the download", || store.accept().ok());
+    let head: Vec<_> =
+        BufReader::new(&stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+    write!(stream, "HTTP/1.1 302 Found\r\nlocation: {location}\r\ncontent-length: 0\r\n\r\n").unwrap();
+
+    wait_for("the outcome", || server.outcome(&package)).unwrap();
+    assert!(head.contains(&"x-key: secret".to_owned()), "{head:?}");
+    assert_eq!(server.requests()[0].header("X-Key"), None);
 }
 
 #[test]

@@ -38,7 +38,9 @@ fn prometheus_goes_through_a_good_edit_bad_edits_and_a_rollback_in_one_process()
     server.offer(&config("second", "")).unwrap();
     assert!(runs("second"));
 
-    assert_contains(&server.offer(&config("invalid", "no_such_key: 1")).unwrap_err(), "no_such_key");
+    let reason = server.offer(&config("invalid", "no_such_key: 1")).unwrap_err();
+    assert_contains(&reason, "no_such_key");
+    assert_contains(&reason, "the validation exited");
     assert!(runs("second"));
 
     // `promtool` does not open this file. Prometheus fails to, and keeps running with a part of the new configuration.

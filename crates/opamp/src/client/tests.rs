@@ -247,6 +247,15 @@ fn heartbeats_and_polls_follow_the_interval_since_the_last_message() {
 }
 
 #[test]
+fn report_postpones_the_next_heartbeat() {
+    let mut dialogue = Dialogue::websocket();
+    dialogue.now += 20 * SECOND;
+    dialogue.set_error("news");
+    dialogue.exchange();
+    assert_eq!(dialogue.wait(), 30 * SECOND);
+}
+
+#[test]
 fn failed_connections_back_off_with_jitter() {
     let mut dialogue = Dialogue::new("ws://first", 0);
     for base in [1, 2, 4, 8, 16, 32, 60, 60] {
@@ -501,6 +510,7 @@ fn error_as_the_first_answer_does_not_pass_a_trial() {
     dialogue.connects();
     dialogue.answer(error(ServerErrorResponseType::BadRequest, None));
     assert_eq!(dialogue.action(), Some(Action::Close));
+    assert!(!dialogue.events().contains(&Event::SettingsTried(Ok(()))));
 }
 
 #[test]
@@ -587,8 +597,8 @@ fn certificate_request_is_repeated_on_each_connection_until_it_is_refused() {
 fn custom_messages_need_the_capability_on_both_sides_and_keep_their_order() {
     let mut dialogue = Dialogue::websocket();
     assert_eq!(dialogue.session.send_custom_message(echo("0".into())), Err(CustomMessageError::NotAnnounced));
-    let announced = CustomCapabilities { capabilities: vec!["com.example.echo".into(), "com.example.other".into()] };
-    let other = CustomMessage { capability: "com.example.other".into(), ..CustomMessage::default() };
+    let announced = CustomCapabilities { capabilities: vec!["com.example.echo".into(), "no domain name".into()] };
+    let other = CustomMessage { capability: "no domain name".into(), ..CustomMessage::default() };
     dialogue.answer(ServerToAgent {
         custom_capabilities: Some(announced),
         custom_message: Some(other.clone()),
@@ -604,6 +614,8 @@ fn custom_messages_need_the_capability_on_both_sides_and_keep_their_order() {
         dialogue.wait();
         assert_eq!(dialogue.exchange().custom_message, Some(numbered(number)));
     }
+    dialogue.answer(ServerToAgent { custom_capabilities: Some(CustomCapabilities::default()), ..<_>::default() });
+    assert_eq!(dialogue.session.send_custom_message(numbered(64)), Err(CustomMessageError::NotAnnounced));
 }
 
 #[test]
