@@ -113,6 +113,8 @@ pub fn merge(
     observed_generation: Option<i64>,
     now: Timestamp,
 ) -> Vec<Condition> {
+    // A status that describes no generation has -1. In a condition, the API server refuses that.
+    let observed_generation = observed_generation.filter(|generation| *generation >= 0);
     findings
         .into_iter()
         .map(|finding| {
@@ -231,6 +233,12 @@ mod tests {
             assert_eq!(after[0].message, "another message");
             assert_eq!(after[0].observed_generation, Some(2));
         }
+    }
+
+    #[test]
+    fn condition_of_an_unobserved_generation_names_none() {
+        let conditions = merge(&[], vec![connected(ConditionStatus::True, "")], Some(-1), MORNING);
+        assert_eq!(conditions[0].observed_generation, None);
     }
 
     #[test]
