@@ -107,6 +107,8 @@ struct SentOffer {
     times_in_session: u32,
     /// Whether the agent has reported its status in this session, which proves that it arrived.
     is_reported: bool,
+    /// Whether the agent has reported its status in any session.
+    is_answered: bool,
     /// Whether the last report about it says that the agent has applied it.
     is_applied: bool,
     /// Whether the agent has polled at another server since, which may have offered something else.
@@ -129,6 +131,11 @@ impl OfferHistory {
         if !accepts && self.request.is_none() {
             return Ok(false);
         }
+        if self.must_take_back(target) {
+            // This is no attempt: reports about the other offer may still follow, and each of them causes one.
+            self.sent = None;
+            return Ok(true);
+        }
         // An agent may crash during a long installation and return empty, so such offers stay limited across sessions.
         let starts_empty = !target.rules.reports_progress
             && target.rules.delivery == OfferDelivery::EachSession
@@ -145,6 +152,15 @@ impl OfferHistory {
             self.record_sent(target.hash, now.instant);
         }
         is_due
+    }
+
+    /// Returns whether the agent's last report shows the target, but it may use a later offer of which it has said
+    /// nothing. It can have crashed before its report, for example. This is an exception to CFG-06.
+    fn must_take_back(&self, target: &OfferTarget<'_>) -> bool {
+        let Some(sent) = self.sent else { return false };
+        let has_failed = target.status.failed.as_ref().is_some_and(|failed| failed.hash == sent.hash.as_bytes());
+        let may_be_in_use = sent.hash != target.hash && !sent.is_answered && !has_failed;
+        may_be_in_use && target.status.is_applied(target.hash.as_bytes())
     }
 
     /// Decides in three steps: does the agent have the offer, is the offer new, and may the server repeat it?
@@ -204,6 +220,7 @@ impl OfferHistory {
             times: times.saturating_add(1),
             times_in_session: times_in_session.saturating_add(1),
             is_reported: false,
+            is_answered: self.sent.is_some_and(|sent| sent.is_answered),
             is_applied: false,
             may_be_replaced: false,
             retry_at: now + retry_delay(INITIAL_RETRY_DELAY, times, MAX_RETRY_DELAY),
@@ -245,6 +262,7 @@ impl OfferHistory {
         self.is_reoffered &= report.state == OfferState::Failed;
         if let Some(sent) = self.sent.as_mut().filter(|sent| report.hash == sent.hash.as_bytes()) {
             sent.is_reported = true;
+            sent.is_answered = true;
             sent.may_be_replaced = false;
             sent.is_applied = report.state == OfferState::Applied;
         }

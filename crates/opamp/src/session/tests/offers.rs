@@ -36,6 +36,18 @@ fn an_equal_hash_is_never_offered_whatever_the_status() {
 }
 
 #[test]
+fn unanswered_offer_is_taken_back_once_although_the_agent_reports_the_previous_hash() {
+    let mut harness = SessionHarness::known(HTTP);
+    harness.offer = offering("good");
+    assert_eq!(offered(&mut harness, HTTP, say(2).status("good", Applied)), None);
+    harness.offer = offering("bad");
+    assert_eq!(offered(&mut harness, HTTP, say(3)).as_deref(), Some("bad"));
+    harness.offer = offering("good");
+    assert_eq!(offered(&mut harness, HTTP, say(4)).as_deref(), Some("good"));
+    assert_eq!(offered(&mut harness, HTTP, say(5).status("good", Applied)), None);
+}
+
+#[test]
 fn every_reported_status_with_another_hash_is_answered_with_the_offer() {
     // CFG-05
     let mut harness = SessionHarness::known(HTTP);
