@@ -94,6 +94,15 @@ pub(super) fn keep_current(status: &mut AgentFleetStatus) {
     }
 }
 
+/// Gives up a current revision that a user has promoted, and that no agent has run, for the one before it.
+pub(super) fn return_to_last_good(status: &mut AgentFleetStatus) {
+    if is_current_untried(status)
+        && let Some(last_good) = previous(status)
+    {
+        status.current_revision = Some(short(&last_good.hash).into());
+    }
+}
+
 fn is_current(status: &AgentFleetStatus, record: &RevisionRecord) -> bool {
     status.current_revision.as_deref() == Some(short(&record.hash))
 }

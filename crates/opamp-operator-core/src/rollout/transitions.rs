@@ -220,6 +220,9 @@ impl<'a> Rollout<'a> {
         self.set_threshold(Threshold::NONE);
         self.set_phase(RolloutPhase::RolledBack, outcome);
         history::keep_current(&mut self.status);
+        if !self.is_rotation() {
+            history::return_to_last_good(&mut self.status);
+        }
     }
 
     pub fn complete(&mut self, outcome: RevisionOutcome) {
