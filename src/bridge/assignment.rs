@@ -208,7 +208,7 @@ impl AgentAssignment {
         self.invalidate();
     }
 
-    /// Returns whether the agent comes from another replica, and is known not to have the update.
+    /// Returns whether the agent is known not to have the files of a stopped update.
     pub fn lacks_update(&self) -> bool {
         self.lacks_update
     }

@@ -42,6 +42,8 @@ impl Bridge {
             attributes: attributes.as_ref(),
             namespace,
             received,
+            // Only the files can be compared with them.
+            known_configs: &[],
         };
         let revision = fleets.revision_for(&input)?;
         let attributes = input.attributes?;

@@ -411,14 +411,17 @@ pub fn received<'a>(
     let report = session.record().offers[OfferKind::RemoteConfig].report.as_ref();
     // Its facts may not show what another replica has offered. Only its own report is the same for all of them.
     if !assignment.has_revision() || session.is_configured_elsewhere() {
+        if assignment.lacks_update() {
+            return Received::Nothing;
+        }
         let config = report.and_then(|report| report.hash.as_slice().try_into().ok()).map(OfferHash::from_digest);
         let recorded = facts.or_else(|| Some(&object?.facts)).filter(|facts| has_answered(facts));
         let recorded = recorded.and_then(|facts| Some(&*facts.revision.as_ref()?.hash));
         let sent = facts.and_then(|facts| facts.revision.as_ref()).filter(|it| it.delivery == Delivery::Sent);
         let sent = sent.map(|revision| &*revision.hash);
         return match config {
-            Some(config) if !assignment.lacks_update() => Received::Unknown { recorded, sent, config },
-            Some(_) | None => recorded.map_or(Received::Nothing, Received::Delivered),
+            Some(config) => Received::Unknown { recorded, sent, config },
+            None => recorded.map_or(Received::Nothing, Received::Delivered),
         };
     }
     let Some(facts) = facts else { return Received::Nothing };
@@ -437,6 +440,15 @@ pub fn received<'a>(
     } else {
         Received::Assigned(&revision.hash)
     }
+}
+
+/// Returns the configurations that the agent reports, has refused, or was sent last.
+pub fn known_configs(session: &Session) -> Vec<OfferHash> {
+    let status = &session.record().offers[OfferKind::RemoteConfig];
+    let reported = status.report.iter().map(|report| &report.hash);
+    let refused = status.failed.iter().map(|failed| &failed.hash);
+    let digests = reported.chain(refused).filter_map(|hash| hash.as_slice().try_into().ok());
+    digests.map(OfferHash::from_digest).chain(session.last_sent(OfferKind::RemoteConfig)).collect()
 }
 
 /// Returns whether the agent has said anything about its revision.

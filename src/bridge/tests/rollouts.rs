@@ -318,6 +318,40 @@ async fn stopped_rollout_keeps_its_agents_and_gains_none() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn stopped_update_does_not_reach_an_agent_that_it_affects_only_later() {
+    let with_update = |is_stopped| {
+        let mut fleets = rolling(2, 2, Threshold::All);
+        let template = |source| fleet("telemetry", "edge").rendering(source).revisions().next().cloned();
+        let Offering::Revisions(revisions) = &mut fleets[0].offering else { panic!("revisions") };
+        revisions.current = template("{{ 'current' }}");
+        revisions.update = template("{{ agent.attributes.text }}");
+        Arc::make_mut(revisions.attempt.as_mut().unwrap()).is_stopped = is_stopped;
+        fleets
+    };
+    let replica = Replica::alone(with_update(false));
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    let pushed_texts = async || {
+        let mut messages = socket.due();
+        replica.settled().await;
+        messages.extend(socket.due());
+        messages.iter().filter_map(text).collect::<Vec<_>>()
+    };
+    agent.attributes.insert("text".into(), "current".into());
+    let files = offered(&socket.send_one(&agent.report())).unwrap();
+    socket.send_one(&agent.about(&files, State::Applied, ""));
+    replica.settled().await;
+
+    replica.publish(with_update(true));
+    agent.attributes.insert("text".into(), "update".into());
+    assert_eq!(text(&socket.send_one(&agent.report_of(&files, State::Applied))), None);
+    assert!(pushed_texts().await.is_empty());
+    assert_eq!(replica.facts(agent.uid).unwrap().progress, OfferProgress::Applied);
+
+    replica.publish(with_update(false));
+    assert_eq!(pushed_texts().await, ["update"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn stopped_update_of_the_settings_does_not_reach_an_agent_that_polls_later() {
     let with_update = |threshold, is_stopped| {
         let mut fleets = rolling(2, 2, threshold);

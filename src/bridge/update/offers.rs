@@ -13,7 +13,7 @@ use crate::{
     agents::writer::queue::Urgency,
     bridge::{
         actions::AgentAction,
-        agent_state::received,
+        agent_state::{known_configs, received},
         assignment::{AssignmentSource, AssignmentUpdate, DesiredConnectionSettings},
         connection_settings::{AgentSettings, SettingsRecipient},
         pending_approvals::ApprovalTicket,
@@ -70,6 +70,7 @@ impl AgentUpdate<'_> {
             attributes: state.session.record().description.as_ref(),
             namespace: object.map(|object| &*object.namespace),
             received: received(state.facts.as_deref(), object, &state.session, &state.assignment),
+            known_configs: &known_configs(&state.session),
         };
         let last_offered = object.and_then(|object| object.facts.revision.as_ref());
         let source = AssignmentSource {

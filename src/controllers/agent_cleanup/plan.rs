@@ -262,6 +262,7 @@ fn would_match_differently(agent: &AgentSummary, fleets: &FleetSnapshot) -> bool
         attributes: Some(&agent.facts.attributes),
         namespace: Some(&agent.namespace),
         received: Received::Nothing,
+        known_configs: &[],
     };
     let selected = fleets.select(&input).ok().map(|(fleet, _)| fleet);
     let Some(fleet) = selected.filter(|fleet| fleet.namespace == *agent.namespace) else {

@@ -73,7 +73,14 @@ fn assign(agent: &AgentSummary, fleets: &FleetSnapshot) -> Option<ObjectKey> {
     let identity = Identity::parse(agent.identity.as_ref()?)?;
     let (client, namespace) = (EnrollingClient::recorded(&identity), Some(&*agent.namespace));
     let attributes = Some(&agent.facts.attributes);
-    let input = AssignmentInput { uid: agent.uid, client, attributes, namespace, received: Received::Nothing };
+    let input = AssignmentInput {
+        uid: agent.uid,
+        client,
+        attributes,
+        namespace,
+        received: Received::Nothing,
+        known_configs: &[],
+    };
     let (fleet, _) = fleets.select(&input).ok()?;
     Some(ObjectKey::new(&fleet.namespace, &fleet.name))
 }

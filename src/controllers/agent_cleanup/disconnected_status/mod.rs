@@ -87,6 +87,7 @@ fn match_again(
         attributes: attributes.as_ref(),
         namespace: Some(namespace),
         received: Received::Nothing,
+        known_configs: &[],
     };
     let is_matched = is_true(&status.conditions, ConditionType::Matched);
     // The Secret with the effective configuration is deleted together with the previous fleet.

@@ -72,6 +72,9 @@ pub struct AssignmentInput<'a> {
     pub namespace: Option<&'a str>,
     /// What the agent has. It matters only if the rollout is stopped, or the replica is cut off.
     pub received: Received<'a>,
+    /// The configurations that the agent reports, has refused, or was sent last. It matters only if the rollout is
+    /// stopped.
+    pub known_configs: &'a [OfferHash],
 }
 
 /// Provides the files of a revision for an agent with these attributes, or `None` if they are not rendered yet.
@@ -105,8 +108,8 @@ pub enum AssignmentOutcome {
     /// The fleet has no revision for the agent yet.
     NoRevision,
     /// This replica has not read the fleet's revision yet, has not rendered it, or is cut off. The offer is unknown
-    /// until then. This is also the outcome if the files of a stopped update show that an agent with
-    /// [`Received::Unknown`] does not have it; the caller then asks again with [`Received::Nothing`].
+    /// until then. This is also the outcome if the files of a stopped update show that an agent does not have
+    /// them; the caller then asks again with [`Received::Nothing`].
     NotLoaded,
     /// The offer of the agent's revision. It is empty if the revision has no files for the agent.
     Offered {
@@ -286,6 +289,9 @@ impl FleetSnapshot {
         if only_if_config_is.is_some() && only_if_config_is != files.offer_hash() {
             return AssignmentOutcome::NotLoaded;
         }
+        if spreads_stopped_files(revisions, loaded, &files, input.known_configs) {
+            return AssignmentOutcome::NotLoaded;
+        }
         let (revision, rollout_epoch) = (loaded.hash(), revisions.rollout_epoch);
         let connection = loaded.settings().map(|settings| MemberConnectionSettings {
             settings: Arc::clone(settings),
@@ -370,6 +376,23 @@ impl FleetSnapshot {
             }
         }
     }
+}
+
+/// Returns whether an agent that has a stopped update would get other files of it than before. That happens when its
+/// attributes change, so that a further RemoteConfig selects it, or a template no longer fails.
+fn spreads_stopped_files(
+    revisions: &Revisions,
+    chosen: &LoadedRevision,
+    files: &AgentFiles,
+    known_configs: &[OfferHash],
+) -> bool {
+    let current = revisions.current.as_deref();
+    let is_stopped_update = revisions.is_stopped() && current.map(LoadedRevision::hash) != Some(chosen.hash());
+    // An agent that reports no configuration may have any, and one that waits for its packages has the previous one.
+    if !is_stopped_update || known_configs.is_empty() || !changes_only_files(current, chosen) {
+        return false;
+    }
+    files.offer_hash().is_some_and(|hash| !known_configs.contains(&hash))
 }
 
 /// Returns whether an agent that has the files of the update gets nothing new with the rest of it.

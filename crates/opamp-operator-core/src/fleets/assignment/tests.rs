@@ -46,6 +46,7 @@ fn input<'a>(attributes: Option<&'a Attributes>, home: Option<&'a str>) -> Assig
         attributes,
         namespace: home,
         received: Received::Nothing,
+        known_configs: &[],
     }
 }
 
