@@ -191,8 +191,10 @@ fn deviation(agent: &AgentFacts, offered: Option<&str>) -> Option<CellState> {
         Some(CellState::Unmanaged)
     } else if !has_revision || agent.progress != OfferProgress::Applied {
         Some(CellState::Applying)
+    } else if !agent.accepts_remote_config() || agent.lacks_packages() {
+        Some(CellState::Unmanaged)
     } else {
-        (!agent.accepts_remote_config()).then_some(CellState::Unmanaged)
+        None
     }
 }
 

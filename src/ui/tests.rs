@@ -109,6 +109,7 @@ fn state_compares_what_an_agent_reports_with_what_it_is_offered() {
         ("All", NEW, "Healthy False ReportedUnhealthy", CellState::Unhealthy),
         ("All", NEW, "Connected False ConnectionClosed", CellState::Offline),
         ("All", NEW, "Accepted False PendingApproval", CellState::Unmanaged),
+        ("All", NEW, "PackagesInstalled Unknown PackagesUnsupported", CellState::Unmanaged),
         ("All", NEW, "Matched False NoFleetSelects", CellState::Unmanaged),
     ] {
         let overview = overview(fleet("Progressing", threshold), [agent(1, revision, condition)]);

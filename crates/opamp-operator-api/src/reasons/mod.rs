@@ -106,6 +106,9 @@ readiness_reasons! {
         /// configuration, and they are more than `spec.rollout.maxFailures`
         /// allows.
         ConfigUnsupported is Stalled => "Enable the capability AcceptsRemoteConfig in these agents, or exclude them with a selector.",
+        /// The revision has packages for members that accept none, and they are
+        /// more than `spec.rollout.maxFailures` allows.
+        PackagesNotAccepted is Stalled => "Enable the capability AcceptsPackages in these agents, or exclude them with a selector.",
         /// The operator determines which members a new revision affects.
         Progressing is Reconciling => "Wait; this takes seconds.",
         /// Members get a new revision step by step.

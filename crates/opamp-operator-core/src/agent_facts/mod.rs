@@ -19,7 +19,7 @@ use opamp::{
     InstanceUid,
     capabilities::CapabilitySet,
     messages::AgentCapabilities as Capability,
-    offers::{OfferHash, PerKind},
+    offers::{OfferHash, OfferKind, PerKind},
     reports::Attributes,
 };
 use opamp_operator_api::{condition::ConditionStatus, reasons::AgentReason, rollout::HealthBaseline};
@@ -257,6 +257,12 @@ impl AgentFacts {
     #[must_use]
     pub fn accepts_remote_config(&self) -> bool {
         self.capabilities.has(Capability::AcceptsRemoteConfig)
+    }
+
+    /// Returns whether the agent's revision has packages, but the agent accepts none.
+    #[must_use]
+    pub fn lacks_packages(&self) -> bool {
+        self.prerequisites[OfferKind::Packages].is_some() && !self.capabilities.has(Capability::AcceptsPackages)
     }
 
     /// Returns whether the agent tells both how an offer of files has ended, and whether it is healthy.

@@ -47,6 +47,8 @@ pub struct FleetCounters {
     pub present: i64,
     /// The number of connected members that do not accept the files that their revision has for them.
     pub without_files: i64,
+    /// The number of connected members that do not accept the packages of their revision.
+    pub without_packages: i64,
     /// The number of members that refuse their revision, but are not present.
     absent_refusals: i64,
     /// The first of these refusals.
@@ -116,6 +118,9 @@ impl FleetCounters {
         }
         if agent.is_connected() && agent.config_reason() == Some(AgentReason::Unsupported) {
             self.without_files += 1;
+        }
+        if agent.is_connected() && agent.lacks_packages() {
+            self.without_packages += 1;
         }
         if !takes_settings(agent) && !takes_more_than_settings(agent) {
             return;
@@ -214,7 +219,7 @@ fn takes_more_than_settings(agent: &AgentFacts) -> bool {
 
 /// Returns whether the agent has applied its revision. The last part that the agent accepts decides.
 fn runs_its_revision(agent: &AgentFacts) -> bool {
-    if has_prerequisite(agent, ConditionStatus::False) {
+    if has_prerequisite(agent, ConditionStatus::False) || agent.lacks_packages() {
         return false;
     }
     if agent.accepts_remote_config() {

@@ -37,6 +37,11 @@ pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatu
              AcceptsRemoteConfig in them (accepts_remote_config in a supervisor), or exclude them with a selector"
                 .into()
         }
+        FleetReason::PackagesNotAccepted => {
+            "agents do not accept packages, so they do not get those of this fleet; enable AcceptsPackages in them \
+             (policy.package_keys in opamp-supervisor), or exclude them with a selector"
+                .into()
+        }
         FleetReason::RolledBack | FleetReason::RolloutHalted | FleetReason::RolloutAborted => story.stopped(reason),
         FleetReason::Completed => format!("{} is offered to all members", story.revision()),
         _ => story.progress(),

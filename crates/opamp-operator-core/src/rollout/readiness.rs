@@ -55,6 +55,9 @@ fn without_steps(standing: &Standing<'_>) -> FleetReason {
     if counters.without_files > tolerated(counters.counts.connected) {
         return FleetReason::ConfigUnsupported;
     }
+    if counters.without_packages > tolerated(counters.counts.connected) {
+        return FleetReason::PackagesNotAccepted;
+    }
     if counters.counts.unknown.is_some() || standing.may_miss_members {
         return FleetReason::AgentsUnknown;
     }

@@ -7,7 +7,7 @@ use opamp_operator_api::{
     condition::ConditionStatus::{False, True},
     reasons::{
         AgentReason,
-        FleetReason::{AgentsFailed, Completed, RolledBack, RollingOut, RolloutHalted, Untried},
+        FleetReason::{AgentsFailed, Completed, PackagesNotAccepted, RolledBack, RollingOut, RolloutHalted, Untried},
     },
     rollout::RolloutVerb::{Continue, Promote},
 };
@@ -158,4 +158,24 @@ fn edit_after_the_promotion_of_an_untried_revision_still_takes_its_steps() {
     fleet.edit("bad").run(10);
     (0..20).for_each(|_| fleet.join());
     assert_eq!((fleet.run(30), fleet.received["bad"].len()), (RolledBack, 1));
+}
+
+#[test]
+fn fleet_whose_members_accept_no_packages_is_not_ready_with_one() {
+    let mut fleet = ScriptedFleet::with(3, &json!({"maxFailures": 1}));
+    for (number, expected) in [(0, (Completed, 2)), (1, (PackagesNotAccepted, 1))] {
+        fleet.agent(number).prerequisites[OfferKind::Packages] = Some(AgentReason::PackagesUnsupported);
+        assert_eq!((fleet.run(5), fleet.status().agents.as_ref().unwrap().up_to_date), expected);
+    }
+}
+
+#[test]
+fn rollback_skips_a_promoted_revision_that_has_never_worked() {
+    let mut fleet = ScriptedFleet::with(3, &json!({}));
+    fleet.set_connected(0..3, False);
+    fleet.edit("bad").run(70);
+    assert_eq!(fleet.command(Promote).run(10), Untried);
+    fleet.set_connected(0..3, True);
+    assert_eq!(fleet.run(10), AgentsFailed);
+    assert_eq!((fleet.edit("badder").run(30), fleet.having("first").len()), (RolledBack, 3));
 }
