@@ -175,7 +175,7 @@ impl CloseReason {
         match self {
             Self::Draining => (1001, "draining", "this replica is shutting down, please reconnect"),
             Self::Superseded => (1008, "superseded", "another connection uses this instance_uid"),
-            Self::Revoked => (1008, "revoked", "the credential or the agent has been revoked"),
+            Self::Revoked => (1008, "revoked", "the credential has expired, or it or the agent has been revoked"),
             Self::PingTimeout => (1011, "ping_timeout", "no answer to a ping"),
             Self::NeverReported => (1008, "never_reported", "no AgentToServer arrived in time"),
             Self::MessageTimeout => (1008, "message_timeout", "a message was not completed in time"),
