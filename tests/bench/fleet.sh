@@ -33,4 +33,4 @@ measure 'fleet of 1,000 behind gateways' 2 1000 100
 measure 'fleet of 10,000 behind gateways' 2 10000 100
 measure 'fleet of 10,000 on their own connections' 2 10000 1
 measure 'fleet of 100,000 behind gateways' 4 100000 100 \
-  --max-connections=30000 --max-agents=1000 --write-rate=5 --write-burst=20
+  --max-connections=30000 --handshake-rate=20 --max-agents=1000 --write-rate=5 --write-burst=20

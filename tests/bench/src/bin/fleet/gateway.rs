@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use futures::{SinkExt as _, StreamExt as _};
+use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
 use opamp::{
     InstanceUid,
     client::{Action, ClientSession, ConnectionFailure, ServerSettings},
@@ -31,7 +31,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_tungstenite::{
     WebSocketStream, client_async_with_config,
-    tungstenite::{Message, protocol::WebSocketConfig},
+    tungstenite::{self, Message, protocol::WebSocketConfig},
 };
 
 use crate::agents::{Agent, HEARTBEAT_INTERVAL};
@@ -131,14 +131,18 @@ impl Gateway {
             tokio::select! {
                 () = reach(self.members.values().filter_map(|member| member.due).min()) => {}
                 _ = self.health_change.changed() => self.members.values_mut().for_each(Member::change_health),
-                frame = socket.next() => if let Message::Binary(frame) = frame.context("the connection has ended")?? {
-                    self.deliver(strip_header(frame)?)?;
-                },
+                frame = socket.next() => self.deliver(frame)?,
+            }
+            // Otherwise each answer would cost a write, and a pass over all members.
+            while let Some(frame) = socket.next().now_or_never() {
+                self.deliver(frame)?;
             }
         }
     }
 
-    fn deliver(&mut self, payload: Bytes) -> anyhow::Result<()> {
+    fn deliver(&mut self, frame: Option<Result<Message, tungstenite::Error>>) -> anyhow::Result<()> {
+        let Message::Binary(frame) = frame.context("the connection has ended")?? else { return Ok(()) };
+        let payload = strip_header(frame)?;
         let uid = InstanceUid::from_wire(&Addressee::decode(payload.clone())?.instance_uid);
         let member = uid.and_then(|uid| self.members.get_mut(&uid)).context("a message is for no known agent")?;
         let now = Instant::now();
