@@ -442,13 +442,18 @@ pub fn received<'a>(
     }
 }
 
-/// Returns the configurations that the agent reports, has refused, or was sent last.
-pub fn known_configs(session: &Session) -> Vec<OfferHash> {
+/// Returns the configurations that the agent reports, has refused, or was sent last. Returns none if they do not show
+/// which files are meant for it.
+pub fn known_configs(session: &Session, facts: Option<&AgentFacts>) -> Vec<OfferHash> {
+    // The operator has refused the files in its place, and the rollout must keep counting that.
+    if facts.and_then(AgentFacts::config_reason) == Some(AgentReason::ComponentMissing) {
+        return Vec::new();
+    }
     let status = &session.record().offers[OfferKind::RemoteConfig];
-    let reported = status.report.iter().map(|report| &report.hash);
-    let refused = status.failed.iter().map(|failed| &failed.hash);
-    let digests = reported.chain(refused).filter_map(|hash| hash.as_slice().try_into().ok());
-    digests.map(OfferHash::from_digest).chain(session.last_sent(OfferKind::RemoteConfig)).collect()
+    let parse = |hash: &[u8]| hash.try_into().ok().map(OfferHash::from_digest);
+    let Some(reported) = status.report.as_ref().and_then(|report| parse(&report.hash)) else { return Vec::new() };
+    let refused = status.failed.as_ref().and_then(|failed| parse(&failed.hash));
+    [Some(reported), refused, session.last_sent(OfferKind::RemoteConfig)].into_iter().flatten().collect()
 }
 
 /// Returns whether the agent has said anything about its revision.

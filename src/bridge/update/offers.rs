@@ -70,7 +70,7 @@ impl AgentUpdate<'_> {
             attributes: state.session.record().description.as_ref(),
             namespace: object.map(|object| &*object.namespace),
             received: received(state.facts.as_deref(), object, &state.session, &state.assignment),
-            known_configs: &known_configs(&state.session),
+            known_configs: &known_configs(&state.session, state.facts.as_deref()),
         };
         let last_offered = object.and_then(|object| object.facts.revision.as_ref());
         let source = AssignmentSource {

@@ -96,7 +96,11 @@ pub(super) fn keep_current(status: &mut AgentFleetStatus) {
 
 /// Gives up a current revision that a user has promoted, and that no agent has run, for the one before it.
 pub(super) fn return_to_last_good(status: &mut AgentFleetStatus) {
-    if is_current_untried(status)
+    let Some(current) = status.revisions.iter().find(|record| is_current(status, record)) else { return };
+    // If the update was the last good revision itself, the one before that is nothing that anybody has asked for.
+    let is_update_newer = status.revisions.first().is_some_and(|update| update.created_at > current.created_at);
+    if current.outcome == RevisionOutcome::Untried
+        && is_update_newer
         && let Some(last_good) = previous(status)
     {
         status.current_revision = Some(short(&last_good.hash).into());

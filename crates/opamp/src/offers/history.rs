@@ -96,6 +96,8 @@ pub(crate) struct OfferTarget<'a> {
     pub(crate) hash: OfferHash,
     pub(crate) capabilities: CapabilitySet,
     pub(crate) status: &'a OfferStatus,
+    /// Whether the server may have missed a later status.
+    pub(crate) is_status_in_doubt: bool,
 }
 
 /// The last offer, and what has happened to it in this session.
@@ -107,14 +109,20 @@ struct SentOffer {
     times_in_session: u32,
     /// Whether the agent has reported its status in this session, which proves that it arrived.
     is_reported: bool,
-    /// Whether the agent has reported its status in any session.
-    is_answered: bool,
-    /// Whether the last report about it says that the agent has applied it.
-    is_applied: bool,
+    /// What the last report about it has said, in any session.
+    answer: Answer,
     /// Whether the agent has polled at another server since, which may have offered something else.
     may_be_replaced: bool,
     /// The server does not repeat the offer before this time, unless it has another reason.
     retry_at: Instant,
+}
+
+/// What an agent has said about an offer.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Answer {
+    Missing,
+    Applied,
+    Other,
 }
 
 impl OfferHistory {
@@ -132,6 +140,10 @@ impl OfferHistory {
             return Ok(false);
         }
         if self.must_take_back(target) {
+            // The agent may have answered to another server. Its full report will tell.
+            if target.is_status_in_doubt {
+                return Ok(false);
+            }
             // This is no attempt: reports about the other offer may still follow, and each of them causes one.
             self.sent = None;
             return Ok(true);
@@ -159,7 +171,7 @@ impl OfferHistory {
     fn must_take_back(&self, target: &OfferTarget<'_>) -> bool {
         let Some(sent) = self.sent else { return false };
         let has_failed = target.status.failed.as_ref().is_some_and(|failed| failed.hash == sent.hash.as_bytes());
-        let may_be_in_use = sent.hash != target.hash && !sent.is_answered && !has_failed;
+        let may_be_in_use = sent.hash != target.hash && sent.answer == Answer::Missing && !has_failed;
         may_be_in_use && target.status.is_applied(target.hash.as_bytes())
     }
 
@@ -220,8 +232,7 @@ impl OfferHistory {
             times: times.saturating_add(1),
             times_in_session: times_in_session.saturating_add(1),
             is_reported: false,
-            is_answered: self.sent.is_some_and(|sent| sent.is_answered),
-            is_applied: false,
+            answer: Answer::Missing,
             may_be_replaced: false,
             retry_at: now + retry_delay(INITIAL_RETRY_DELAY, times, MAX_RETRY_DELAY),
         });
@@ -237,7 +248,7 @@ impl OfferHistory {
         sent.is_reported = false;
         sent.may_be_replaced = false;
         // The offer has worked. If the agent lacks it now, its machine has returned to a snapshot, for example.
-        if sent.is_applied && rules.delivery == OfferDelivery::EachSession && !rules.reports_progress {
+        if sent.answer == Answer::Applied && rules.delivery == OfferDelivery::EachSession && !rules.reports_progress {
             sent.times = 0;
         }
     }
@@ -251,7 +262,7 @@ impl OfferHistory {
         }
         sent.is_reported = false;
         sent.times_in_session = 1;
-        if sent.is_applied {
+        if sent.answer == Answer::Applied {
             sent.times = 1;
         }
     }
@@ -262,9 +273,8 @@ impl OfferHistory {
         self.is_reoffered &= report.state == OfferState::Failed;
         if let Some(sent) = self.sent.as_mut().filter(|sent| report.hash == sent.hash.as_bytes()) {
             sent.is_reported = true;
-            sent.is_answered = true;
             sent.may_be_replaced = false;
-            sent.is_applied = report.state == OfferState::Applied;
+            sent.answer = if report.state == OfferState::Applied { Answer::Applied } else { Answer::Other };
         }
     }
 

@@ -136,6 +136,7 @@ impl Session {
         now: Now,
         effects: &mut Effects,
     ) -> PerKind<Option<Bytes>> {
+        let is_status_in_doubt = self.may_have_missed_reports();
         let due = PerKind::from_fn(|kind| {
             let (offer, rules) = (offer.of(kind)?, kind.rules());
             if kind == OfferKind::RemoteConfig && self.may_delete_collectors(offer, triggers[kind], now, effects) {
@@ -143,7 +144,8 @@ impl Session {
             }
             let (history, status) = (self.offers[kind].get_or_insert_default(), &mut self.record.offers[kind]);
             let delivered = history.delivered;
-            let target = OfferTarget { rules, hash: offer.hash, capabilities: self.record.capabilities, status };
+            let capabilities = self.record.capabilities;
+            let target = OfferTarget { rules, hash: offer.hash, capabilities, status, is_status_in_doubt };
             let is_due = history.take_due(&target, triggers[kind], now).unwrap_or_else(|failed| {
                 status.failed = Some(Box::new(failed));
                 effects.mark(Changed::Failure);

@@ -70,8 +70,13 @@ impl Session {
 
     fn would_send(&self, offer: &EncodedOffer, trigger: OfferTrigger, now: Now) -> bool {
         let (kind, capabilities) = (OfferKind::RemoteConfig, self.record.capabilities);
-        let target =
-            OfferTarget { rules: kind.rules(), hash: offer.hash, capabilities, status: &self.record.offers[kind] };
+        let target = OfferTarget {
+            rules: kind.rules(),
+            hash: offer.hash,
+            capabilities,
+            status: &self.record.offers[kind],
+            is_status_in_doubt: self.may_have_missed_reports(),
+        };
         self.offers[kind].clone().unwrap_or_default().take_due(&target, trigger, now) == Ok(true)
     }
 }

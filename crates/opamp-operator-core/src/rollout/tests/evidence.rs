@@ -7,9 +7,12 @@ use opamp_operator_api::{
     condition::ConditionStatus::{False, True},
     reasons::{
         AgentReason,
-        FleetReason::{AgentsFailed, Completed, PackagesNotAccepted, RolledBack, RollingOut, RolloutHalted, Untried},
+        FleetReason::{
+            AgentsFailed, Completed, PackagesNotAccepted, RolledBack, RollingOut, RolloutAborted, RolloutHalted,
+            Untried,
+        },
     },
-    rollout::RolloutVerb::{Continue, Promote},
+    rollout::RolloutVerb::{Abort, Continue, Promote},
 };
 use serde_json::json;
 
@@ -178,4 +181,16 @@ fn rollback_skips_a_promoted_revision_that_has_never_worked() {
     fleet.set_connected(0..3, True);
     assert_eq!(fleet.run(10), AgentsFailed);
     assert_eq!((fleet.edit("badder").run(30), fleet.having("first").len()), (RolledBack, 3));
+}
+
+#[test]
+fn aborted_return_from_a_promoted_revision_does_not_go_further_back() {
+    let mut fleet = ScriptedFleet::with(3, &json!({}));
+    fleet.edit("second").run(300);
+    fleet.set_connected(0..3, False);
+    fleet.edit("promoted").run(70);
+    fleet.command(Promote).run(10);
+    fleet.edit("second").run(10);
+    assert_eq!(fleet.command(Abort).run(10), RolloutAborted);
+    assert_eq!(fleet.status().current_revision.as_deref(), Some("promoted"));
 }

@@ -48,6 +48,17 @@ fn unanswered_offer_is_taken_back_once_although_the_agent_reports_the_previous_h
 }
 
 #[test]
+fn offer_is_not_taken_back_while_the_agent_may_have_answered_to_another_server() {
+    let mut harness = SessionHarness::known(HTTP);
+    harness.offer = offering("good");
+    harness.receive(HTTP, say(2).status("good", Applied));
+    harness.offer = offering("update");
+    assert_eq!(offered(&mut harness, HTTP, say(3)).as_deref(), Some("update"));
+    harness.offer = offering("good");
+    assert_eq!(offered(&mut harness, HTTP, say(5)), None);
+}
+
+#[test]
 fn every_reported_status_with_another_hash_is_answered_with_the_offer() {
     // CFG-05
     let mut harness = SessionHarness::known(HTTP);
