@@ -13,7 +13,7 @@ use crate::harness::{
     Kind, Load, Scenario,
     caller::{BOTH, Outcome},
     fleet, remote_config,
-    scripted::{attribute, full_report, new_uid, uid_text},
+    scripted::{Received, attribute, full_report, new_uid, uid_text},
     system::{peak_memory, processor_seconds},
     wait_for,
 };
@@ -85,14 +85,16 @@ async fn sessions_of_one_token_fit_into_memory() {
         let Ok(mut socket) = world.caller().bearer(TOKEN).websocket().await else { return };
         for _ in 0..1_000 {
             let sent = socket.send(&AgentToServer { instance_uid: new_uid(), ..large.clone() }).await;
-            let is_served = matches!(socket.receive().await, crate::harness::scripted::Received::Message(answer) if answer.error_response.is_none());
+            let is_served = matches!(socket.receive().await, Received::Message(it) if it.error_response.is_none());
             if sent.is_err() || !is_served {
                 return;
             }
         }
     };
     join_all((0..12).map(|_| fill())).await;
-    assert!(world.operator.log().contains("refused agents of a credential"), "the attack has reached the limit");
+    // The share runs out for a session, or for the message that would begin it. Only the former is in the log.
+    let refusals = world.operator.metric("opamp_operator_memory_refusals_total").await;
+    assert!(refusals > 0.0, "the attack has reached the limit");
     world.assert_unharmed().await;
 }
 
