@@ -12,6 +12,7 @@ pub mod crds;
 pub mod custom_capability;
 pub mod duration;
 pub mod enrollment;
+pub mod field_validation;
 pub mod freeze;
 pub mod identity;
 pub mod input_status;
