@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use anyhow::{Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use fake_api_server::{ApiServer, Failure, Reaction, Request, Verb};
 use opamp_operator::kubernetes::leases::{HolderIdentity, LEADER_LEASE};
-use opamp_operator_api::{agent_fleet::AgentFleet, crds};
+use opamp_operator_api::{agent_fleet::AgentFleet, crds, field_validation::field_errors};
 use opamp_operator_core::revisions::{revision::Revision, revision_secret::revision_secret_name};
 use parking_lot::Mutex;
 use rand::RngExt as _;
@@ -30,6 +31,8 @@ pub struct Cluster {
     pub fault: Arc<Mutex<Option<ApiFault>>>,
     /// The content of each revision that has been stored, by its short hash.
     contents: BTreeMap<String, Content>,
+    /// The schema of each custom resource, by its plural name.
+    schemas: BTreeMap<String, Value>,
 }
 
 pub fn fleet_name(number: usize) -> String {
@@ -43,7 +46,7 @@ impl Cluster {
         let fault = Arc::new(Mutex::new(None));
         let active = Arc::clone(&fault);
         server.intercept(move |request| react((*active.lock())?, request, &mut random));
-        Self { server, fault, contents: BTreeMap::new() }
+        Self { server, fault, contents: BTreeMap::new(), schemas: schemas() }
     }
 
     pub fn create_fleet(&self, number: usize, failure_policy: &str) {
@@ -183,6 +186,22 @@ impl Cluster {
         requests.retain(|request| is_write(request) && request.resource != "leases");
         requests
     }
+
+    /// Fails if a write has left a status that the definition of its resource forbids. The fake API server stores it.
+    /// A real one refuses it each time, and the object stands still.
+    pub fn check_status(&self, write: &Request) -> Result<()> {
+        let Some(schema) = self.schemas.get(&write.resource) else { return Ok(()) };
+        let Some(Value::Object(mut object)) = self.get(&write.resource, &write.name) else { return Ok(()) };
+        let mut errors = field_errors(&mut object, schema);
+        errors.retain(|(path, _)| path.starts_with("status"));
+        ensure!(errors.is_empty(), "the API server would refuse {}: {errors:?}", write.path);
+        Ok(())
+    }
+}
+
+fn schemas() -> BTreeMap<String, Value> {
+    let specs = crds::all().into_iter().map(|definition| definition.spec);
+    specs.map(|spec| (spec.names.plural, json!(spec.versions[0].schema)["openAPIV3Schema"].take())).collect()
 }
 
 fn is_write(request: &Request) -> bool {

@@ -228,7 +228,8 @@ impl Promises {
     /// Reads what has changed in the cluster and in the agents, and checks the status.
     pub fn observe(&mut self, cluster: &mut Cluster, truth: &Truth<'_>) -> Result<()> {
         let now = truth.now;
-        if let Some(write) = cluster.take_writes().last() {
+        for write in cluster.take_writes() {
+            cluster.check_status(&write)?;
             self.last_write = (format!("{} {}", write.method, write.path), now);
         }
         self.follow_agents(truth);
