@@ -2,12 +2,21 @@
 
 use std::{sync::Arc, time::Duration};
 
-use opamp::messages::{AgentCapabilities as Capability, AgentToServer, AvailableComponents, ComponentDetails};
+use opamp::messages::{
+    AgentCapabilities as Capability, AgentToServer, AvailableComponents, ComponentDetails,
+    RemoteConfigStatuses as State,
+};
 use opamp_operator_api::{
     condition::{ConditionType, find},
     remote_config::{ConfigFormat, TemplateMode},
 };
-use opamp_operator_core::revisions::revision::ContentOrigin;
+use opamp_operator_core::{
+    fleets::{
+        FleetEntry,
+        fleet::{Offering, RolloutAttempt},
+    },
+    revisions::revision::ContentOrigin,
+};
 
 use super::{
     fleets::{FleetBuilder as _, with_file},
@@ -15,9 +24,13 @@ use super::{
 };
 
 fn offering(text: &str, template: TemplateMode) -> Replica {
+    Replica::alone(vec![collector_fleet(text, template)])
+}
+
+fn collector_fleet(text: &str, template: TemplateMode) -> FleetEntry {
     let mut revision = with_file(text, ContentOrigin::Inline);
     (revision.entries[0].format, revision.entries[0].template) = (ConfigFormat::OpenTelemetryCollector, template);
-    Replica::alone(vec![fleet("telemetry", "edge").giving_revision(revision)])
+    fleet("telemetry", "edge").giving_revision(revision)
 }
 
 /// Connects an agent that reports only the hash of its components.
@@ -89,4 +102,27 @@ async fn components_are_checked_for_an_agent_whose_first_message_went_to_another
     agent.heartbeat();
     let reply = socket.send_one(&agent.report());
     assert_eq!((reply.flags & 2, offered(&reply)), (2, None), "the configuration waits for the components");
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_lacks_a_component_of_the_update_stays_failed_in_a_halted_rollout() {
+    let working = collector_fleet("exporters: {debug: {}}", TemplateMode::Disabled);
+    let with_update = |is_stopped| {
+        let mut edge = collector_fleet("exporters: {nosuch: {}}", TemplateMode::Disabled);
+        let Offering::Revisions(revisions) = &mut edge.offering else { panic!("revisions") };
+        revisions.current = working.revisions().next().cloned();
+        revisions.attempt = Some(Arc::new(RolloutAttempt { is_stopped, ..RolloutAttempt::default() }));
+        vec![edge]
+    };
+    let replica = Replica::alone(vec![working.clone()]);
+    let (socket, mut agent) = connect(&replica);
+    let files = offered(&socket.send_one(&with_exporter(&mut agent, "debug"))).unwrap();
+    socket.send_one(&agent.about(&files, State::Applied, ""));
+
+    for is_stopped in [false, true] {
+        replica.publish(with_update(is_stopped));
+        replica.settled().await;
+        let condition = replica.condition(agent.uid, ConditionType::ConfigApplied);
+        assert_eq!(condition, "False, ComponentMissing", "stopped: {is_stopped}");
+    }
 }
