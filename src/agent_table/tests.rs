@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use opamp::{InstanceUid, memory::MemoryBudget, time::Now};
 use opamp_operator_api::{ObjectKey, reasons::AgentReason, remote_config::TemplateMode, rollout::HealthBaseline};
 use opamp_operator_core::{
-    agent_facts::{AgentFacts, ConditionFacts, Coverage, Delivery, News, RevisionFacts, SessionFacts},
+    agent_facts::{AgentFacts, ConditionFacts, Coverage, Delivery, News, RevisionFacts, SelectedBy, SessionFacts},
     agent_summary::AgentSummary,
     fixtures::{facts, fleet, member, revision, summaries, with},
     fleets::{
@@ -505,4 +505,16 @@ fn batch_that_was_held_up_for_four_seconds_does_not_end_a_silence() {
     assert_eq!(leader.states(), ["unknown"]);
     leader.report("a", []);
     assert_eq!(leader.states(), ["connected"]);
+}
+
+#[test]
+fn agent_that_exits_with_the_attributes_of_an_update_stays_in_its_rollout() {
+    let mut leader = Leader::listed();
+    let leaving = AgentFacts { selected_by: SelectedBy::FormerAttributes, ..leader.updated_agent(1) };
+    leader.report("a", [leader.ended(leaving, AgentReason::ConnectionClosed)]);
+    let mut object = written_by("a", with(member(1), 1, "False", "ConnectionClosed"));
+    object["status"]["conditions"][1]["lastTransitionTime"] = json!(START);
+    object["status"]["fleet"] = json!("other");
+    leader.objects = summaries([object]);
+    assert_eq!(leader.agents()[0].fleet.as_deref(), Some("edge"));
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use opamp_operator_core::agent_facts::{AgentFacts, Delivery, RevisionFacts};
+use opamp_operator_core::agent_facts::{AgentFacts, Delivery, RevisionFacts, SelectedBy};
 
 /// Returns the version that knows the most. Among equal ones, that is the last.
 pub(super) fn latest<'a>(versions: impl Iterator<Item = &'a Arc<AgentFacts>> + Clone) -> Option<&'a Arc<AgentFacts>> {
@@ -60,6 +60,10 @@ fn heard_at(version: &AgentFacts) -> Option<Timestamp> {
 /// an agent that has left, but the leader goes on matching its object.
 pub(super) fn is_reassigned(version: &AgentFacts, object: &AgentFacts) -> bool {
     if version.is_connected() || object.is_connected() {
+        return false;
+    }
+    // The object lacks the former attributes. If the update has made the agent exit, it must still fail.
+    if version.selected_by == SelectedBy::FormerAttributes {
         return false;
     }
     let left_at = |facts: &AgentFacts| facts.connected.map(|connected| connected.since.as_second());

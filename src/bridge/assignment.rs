@@ -50,6 +50,8 @@ pub struct AgentAssignment {
     is_rendering: bool,
     /// Whether the files of a stopped update have shown that the agent does not have it. Reset by the next revision.
     lacks_update: bool,
+    /// The agent's former attributes, while they keep it in its fleet.
+    former_attributes: Option<Box<Attributes>>,
     /// The contact that the replica had when it chose the assignment.
     contact: Contact,
     /// The files behind the offer in `assignment`.
@@ -118,7 +120,26 @@ impl AgentAssignment {
     /// Releases the fleet of a disconnected agent, to save memory.
     pub fn free_memory(&mut self) {
         let known_secrets = self.known_secrets.take();
-        *self = Self { skipped_rollout_epoch: self.skipped_rollout_epoch, known_secrets, ..Self::default() };
+        let former_attributes = self.former_attributes.take();
+        *self = Self {
+            skipped_rollout_epoch: self.skipped_rollout_epoch,
+            former_attributes,
+            known_secrets,
+            ..Self::default()
+        };
+    }
+
+    /// Returns the agent's former attributes, while they keep it in its fleet.
+    pub fn former_attributes(&self) -> Option<&Attributes> {
+        self.former_attributes.as_deref()
+    }
+
+    /// Lets these attributes decide the agent's fleet. With `None`, those that it reports do.
+    pub fn set_former_attributes(&mut self, former: Option<&Attributes>) {
+        if self.former_attributes() != former {
+            self.former_attributes = former.cloned().map(Box::new);
+            self.invalidate();
+        }
     }
 
     /// Returns whether the assignment is based on this snapshot or a later one, and has its files.

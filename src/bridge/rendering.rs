@@ -29,6 +29,7 @@ impl Bridge {
         let uid = state.session.uid();
         let attributes = reported.or_else(|| state.session.record().description.clone());
         let known = state.assignment.files().cloned();
+        let former_attributes = state.assignment.former_attributes().cloned();
         let facts = state.facts.clone();
         let object = state.object.clone();
         let received = received(facts.as_deref(), object.as_deref(), &state.session, &state.assignment);
@@ -40,6 +41,7 @@ impl Bridge {
             uid,
             client: client.principal.as_ref().into(),
             attributes: attributes.as_ref(),
+            former_attributes: former_attributes.as_ref(),
             namespace,
             received,
             // Only the files can be compared with them.

@@ -15,7 +15,7 @@ use opamp_operator_api::{
     reasons::AgentReason,
 };
 use opamp_operator_core::{
-    agent_facts::{AgentFacts, ConditionFacts, FailedConfig, SessionFacts, SettingsFacts, gist::gist},
+    agent_facts::{AgentFacts, ConditionFacts, FailedConfig, SelectedBy, SessionFacts, SettingsFacts, gist::gist},
     agent_summary::Acceptance,
     rollout::{
         offer_kinds::{prerequisites, result_rules},
@@ -64,6 +64,7 @@ pub fn facts(view: &AgentView, context: FactsContext<'_>) -> Option<AgentFacts> 
         joined: previous.map_or_else(|| Timestamp::from_second(now.as_second()).ok(), |previous| previous.joined),
         is_unknown: false,
         lacks_attributes: false,
+        selected_by: SelectedBy::ReportedAttributes,
         is_pending: view.acceptance == Acceptance::Pending,
         session: Some(session(view, context)),
         connected: follow(ConditionType::Connected, previous.and_then(|previous| previous.connected)),

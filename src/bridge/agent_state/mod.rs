@@ -23,11 +23,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use jiff::Timestamp;
 use opamp::{
     InstanceUid,
     heartbeat::Heartbeat,
     memory::Reservation,
     offers::{CertificateRequests, Offer, OfferHash, OfferKind},
+    reports::Attributes,
     session::{Channel, ConnectionId, Session},
     shares::ShareKey,
     time::Now,
@@ -36,7 +38,7 @@ use opamp_operator_api::{agent::AgentStatus, reasons::AgentReason};
 use opamp_operator_core::{
     agent_facts::{AgentFacts, Delivery, RevisionFacts},
     agent_summary::{AgentSummary, RequestsSummary},
-    fleets::{FleetEntry, Received},
+    fleets::{AssignmentInput, FleetEntry, FleetSnapshot, Received},
     rollout::progress::OfferProgress,
 };
 use tokio::sync::OwnedSemaphorePermit;
@@ -180,7 +182,8 @@ impl AgentState {
         const INHERITED_BYTES: usize = 4 << 10;
         let facts = self.facts.as_ref().map_or(0, |facts| facts.memory_bytes());
         let inherited = if self.inherited.is_some() { INHERITED_BYTES } else { 0 };
-        self.memory.record(EMPTY_AGENT_BYTES + 2 * self.session.record().memory_bytes() + facts + inherited);
+        let former = self.assignment.former_attributes().map_or(0, Attributes::memory_bytes);
+        self.memory.record(EMPTY_AGENT_BYTES + 2 * self.session.record().memory_bytes() + facts + inherited + former);
     }
 
     /// Drops what only a connected agent needs, or one whose status must still be written.
@@ -278,6 +281,18 @@ impl AgentState {
     pub fn latest_facts(&self) -> Option<&AgentFacts> {
         let claimed = self.object.as_ref().filter(|object| object.is_claimed());
         self.facts.as_deref().or_else(|| Some(&claimed?.facts))
+    }
+
+    /// Returns the agent's former attributes, if they keep it in the fleet whose update it tries.
+    pub fn former_attributes(
+        &self,
+        input: &AssignmentInput<'_>,
+        fleets: &FleetSnapshot,
+        now: Timestamp,
+    ) -> Option<Attributes> {
+        let facts = self.latest_facts()?;
+        let former = self.assignment.former_attributes().unwrap_or(&facts.attributes);
+        fleets.keeps_in_fleet(input, former, facts, now).then(|| former.clone())
     }
 
     /// Returns whether the agent has no object yet and its client has many agents. The objects of other clients are

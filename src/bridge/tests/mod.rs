@@ -21,6 +21,7 @@ mod gateways;
 mod golden;
 mod harness;
 mod identities;
+mod leaving_agents;
 mod memory;
 mod moves;
 mod offers;

@@ -6,7 +6,7 @@ use opamp::{
     offers::Offer,
     session::{Channel, Presence},
 };
-use opamp_operator_core::agent_facts::{AgentFacts, Delivery, RevisionFacts};
+use opamp_operator_core::agent_facts::{AgentFacts, Delivery, RevisionFacts, SelectedBy};
 
 use super::AgentUpdate;
 use crate::{
@@ -73,6 +73,9 @@ impl AgentUpdate<'_> {
             && !is_written_by(object, &settings.owner)
         {
             next.continue_from(&object.facts);
+        }
+        if state.assignment.former_attributes().is_some() {
+            next.selected_by = SelectedBy::FormerAttributes;
         }
         let has_answered = has_answered(&next);
         if let Some(revision) = &mut next.revision {

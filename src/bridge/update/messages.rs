@@ -134,6 +134,8 @@ impl AgentUpdate<'_> {
             && !self.needs_push
             && self.state.status.is_ours()
             && !self.state.admission.awaits_pending_object()
+            // Nothing else announces the end of its trial.
+            && self.state.assignment.former_attributes().is_none()
     }
 
     /// Returns when a heartbeat needs more than an acknowledgement, even if nothing happens before.

@@ -68,10 +68,14 @@ impl AgentUpdate<'_> {
             uid: self.uid,
             client: client.principal.as_ref().into(),
             attributes: state.session.record().description.as_ref(),
+            former_attributes: None,
             namespace: object.map(|object| &*object.namespace),
             received: received(state.facts.as_deref(), object, &state.session, &state.assignment),
             known_configs: &known_configs(&state.session, state.facts.as_deref()),
         };
+        let former_attributes = state.former_attributes(&input, &self.inputs.fleets, self.now.wall);
+        state.assignment.set_former_attributes(former_attributes.as_ref());
+        let input = AssignmentInput { former_attributes: former_attributes.as_ref(), ..input };
         let last_offered = object.and_then(|object| object.facts.revision.as_ref());
         let source = AssignmentSource {
             fleets: &self.inputs.fleets,

@@ -260,6 +260,7 @@ fn would_match_differently(agent: &AgentSummary, fleets: &FleetSnapshot) -> bool
         uid: agent.uid,
         client: EnrollingClient::recorded(&identity),
         attributes: Some(&agent.facts.attributes),
+        former_attributes: None,
         namespace: Some(&agent.namespace),
         received: Received::Nothing,
         known_configs: &[],

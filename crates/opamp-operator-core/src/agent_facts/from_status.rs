@@ -19,7 +19,9 @@ use opamp_operator_api::{
     rollout::AssignedRevision,
 };
 
-use super::{AgentFacts, ConditionFacts, Delivery, FailedConfig, RevisionFacts, SessionFacts, SettingsFacts};
+use super::{
+    AgentFacts, ConditionFacts, Delivery, FailedConfig, RevisionFacts, SelectedBy, SessionFacts, SettingsFacts,
+};
 use crate::rollout::{
     offer_kinds::result_rules,
     progress::{FAILURE_LIMIT, OfferProgress},
@@ -50,6 +52,7 @@ impl AgentFacts {
             joined: joined.map(|created| connection.map_or(created, |connection| created.min(connection.since.0))),
             is_unknown: false,
             lacks_attributes: false,
+            selected_by: SelectedBy::ReportedAttributes,
             is_pending: acceptance == Some(AgentReason::PendingApproval),
             session: connection.map(SessionFacts::from),
             connected: condition(ConditionType::Connected),

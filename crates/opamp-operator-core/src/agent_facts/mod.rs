@@ -56,6 +56,9 @@ pub struct AgentFacts {
     /// Whether the leader has dropped the attributes, so that it cannot tell what the agent is offered.
     #[serde(skip)]
     pub lacks_attributes: bool,
+    /// Which attributes have chosen the fleet.
+    #[serde(default, skip_serializing_if = "SelectedBy::is_reported")]
+    pub selected_by: SelectedBy,
     /// Whether the agent waits for a user's approval.
     pub is_pending: bool,
     /// The agent's current or last session.
@@ -94,6 +97,23 @@ pub struct AgentFacts {
     /// The name of the agent's pod, if a token has proven it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Box<str>>,
+}
+
+/// Which attributes have chosen the fleet of an agent.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub enum SelectedBy {
+    /// Those that it reports.
+    #[default]
+    ReportedAttributes,
+    /// Those from before the update that it tries. The update may be the reason for its new ones.
+    FormerAttributes,
+}
+
+impl SelectedBy {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    fn is_reported(&self) -> bool {
+        *self == Self::ReportedAttributes
+    }
 }
 
 /// The time in which an agent uses one connection, or polls.

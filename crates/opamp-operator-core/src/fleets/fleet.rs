@@ -11,7 +11,7 @@ use opamp_operator_api::{
     duration,
     enrollment::{Enrollment, EnrollmentMethod, IssuerReference},
     identity::{Audience, Identity},
-    rollout::RolloutPhase,
+    rollout::{HealthBaseline, RolloutPhase},
     selector::AttributeSelector,
 };
 
@@ -412,6 +412,23 @@ impl FleetEntry {
         }
         let revision = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == self.uid)?;
         self.attempt_of(&revision.hash).filter(|attempt| attempt.rollout_epoch <= revision.rollout_epoch)
+    }
+
+    /// Returns whether an agent was sent an update that has not been completed, or is on its way back from one.
+    pub(super) fn is_on_trial(&self, agent: &AgentFacts, now: Timestamp) -> bool {
+        let Some(revision) = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == self.uid) else {
+            return false;
+        };
+        // There is nothing to return to, and a new machine often corrects its attributes.
+        let Some(good) = &self.last_good else { return false };
+        let is_update = *revision.hash != good.hash
+            && (self.attempt_of(&revision.hash).is_some() || self.is_rollback(&revision.hash, &good.hash));
+        if is_update && !agent.awaits_delivery() {
+            return true;
+        }
+        // An agent that never recovers must not stay for ever.
+        revision.baseline == HealthBaseline::Recovering
+            && now.duration_since(revision.since).unsigned_abs() < good.recovery_period
     }
 
     /// Returns whether a change between the revisions with these short hashes leads to an older revision.

@@ -77,6 +77,7 @@ fn assign(agent: &AgentSummary, fleets: &FleetSnapshot) -> Option<ObjectKey> {
         uid: agent.uid,
         client,
         attributes,
+        former_attributes: None,
         namespace,
         received: Received::Nothing,
         known_configs: &[],

@@ -85,6 +85,7 @@ fn match_again(
         uid,
         client: EnrollingClient::recorded(&identity),
         attributes: attributes.as_ref(),
+        former_attributes: None,
         namespace: Some(namespace),
         received: Received::Nothing,
         known_configs: &[],

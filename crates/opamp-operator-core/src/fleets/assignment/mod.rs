@@ -2,6 +2,7 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
+use jiff::Timestamp;
 use opamp::{
     InstanceUid,
     offers::{Offer, OfferHash},
@@ -68,6 +69,8 @@ pub struct AssignmentInput<'a> {
     pub client: EnrollingClient<'a>,
     /// The attributes that the agent reported last. `None` if it has not reported any.
     pub attributes: Option<&'a Attributes>,
+    /// Its former attributes, if they decide its fleet; see [`FleetSnapshot::keeps_in_fleet`].
+    pub former_attributes: Option<&'a Attributes>,
     /// The namespace of the agent's Agent object, if it exists.
     pub namespace: Option<&'a str>,
     /// What the agent has. It matters only if the rollout is stopped, or the replica is cut off.
@@ -239,7 +242,7 @@ impl FleetSnapshot {
         }
     }
 
-    /// Returns the fleet of an agent, as [`Self::assign`] chooses it, and the attributes that it selects.
+    /// Returns the fleet of an agent, as [`Self::assign`] chooses it, and the attributes of the agent.
     pub fn select<'a>(
         &self,
         input: &AssignmentInput<'a>,
@@ -248,13 +251,36 @@ impl FleetSnapshot {
         admitting.peek().ok_or(UnmatchedReason::NotAdmitted)?;
         let attributes = input.attributes.ok_or(UnmatchedReason::DescriptionMissing)?;
         let mut elsewhere = None;
-        for fleet in admitting.filter(|fleet| fleet.selects(attributes)) {
+        for fleet in admitting.filter(|fleet| fleet.selects(input.former_attributes.unwrap_or(attributes))) {
             if input.namespace.is_none_or(|namespace| namespace == fleet.namespace) {
                 return Ok((fleet, attributes));
             }
             elsewhere = elsewhere.or(Some(fleet));
         }
         Ok((elsewhere.ok_or(UnmatchedReason::NoFleetSelects)?, attributes))
+    }
+
+    /// Returns whether an agent stays in the fleet of its `former` attributes, although its new ones take it out.
+    ///
+    /// An update can change the attributes, for example `service.version`. If the agent left then, it could neither
+    /// prove nor fail the update, and no rollback would reach it.
+    #[must_use]
+    pub fn keeps_in_fleet(
+        &self,
+        input: &AssignmentInput<'_>,
+        former: &Attributes,
+        agent: &AgentFacts,
+        now: Timestamp,
+    ) -> bool {
+        if input.attributes == Some(former) {
+            return false;
+        }
+        let fleet_of = |former_attributes| {
+            self.select(&AssignmentInput { former_attributes, ..*input }).ok().map(|(fleet, _)| fleet)
+        };
+        let Some(fleet) = fleet_of(Some(former)) else { return false };
+        let would_leave = fleet_of(None).is_none_or(|other| other.uid != fleet.uid);
+        would_leave && fleet.is_on_trial(agent, now)
     }
 
     /// Returns the revision whose files [`Self::assign`] needs for an agent.
@@ -338,7 +364,7 @@ impl FleetSnapshot {
             other.namespace == fleet.namespace
                 && other.priority == fleet.priority
                 && other.admits(input.client, &self.policy)
-                && other.selects(attributes)
+                && other.selects(input.former_attributes.unwrap_or(attributes))
         })
     }
 
@@ -414,7 +440,7 @@ enum NoOffer {
     Undecided,
 }
 
-fn precedence(fleet: &FleetEntry) -> (Reverse<i32>, jiff::Timestamp, &str, &str) {
+fn precedence(fleet: &FleetEntry) -> (Reverse<i32>, Timestamp, &str, &str) {
     (Reverse(fleet.priority), fleet.created, &fleet.namespace, &fleet.name)
 }
 

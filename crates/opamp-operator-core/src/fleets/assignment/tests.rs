@@ -44,6 +44,7 @@ fn input<'a>(attributes: Option<&'a Attributes>, home: Option<&'a str>) -> Assig
         uid: InstanceUid::from_wire(&[9; 16]).unwrap(),
         client: EnrollingClient::recorded(&Identity::Anonymous),
         attributes,
+        former_attributes: None,
         namespace: home,
         received: Received::Nothing,
         known_configs: &[],
