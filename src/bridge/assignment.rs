@@ -48,7 +48,7 @@ pub struct AgentAssignment {
     skipped_rollout_epoch: i64,
     /// Whether a task renders the agent's files, or waits for its turn to do so.
     is_rendering: bool,
-    /// Whether the files of a stopped update have shown that the agent does not have it. Reset by the next revision.
+    /// Whether the agent is known not to have all that a stopped update has for it. Reset by the next revision.
     lacks_update: bool,
     /// The agent's former attributes, while they keep it in its fleet.
     former_attributes: Option<Box<Attributes>>,
@@ -229,7 +229,13 @@ impl AgentAssignment {
         self.invalidate();
     }
 
-    /// Returns whether the agent is known not to have the files of a stopped update.
+    /// Treats the agent like a new member of a stopped rollout.
+    pub fn deny_stopped_update(&mut self) {
+        self.lacks_update = true;
+        self.invalidate();
+    }
+
+    /// Returns whether the agent is known not to have all that a stopped update has for it.
     pub fn lacks_update(&self) -> bool {
         self.lacks_update
     }

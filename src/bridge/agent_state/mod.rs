@@ -295,6 +295,22 @@ impl AgentState {
         fleets.keeps_in_fleet(input, former, facts, now).then(|| former.clone())
     }
 
+    /// Returns whether the agent's last message may entitle it to parts of its revision that it has never had. An agent
+    /// is assigned the update of its step even if that changes nothing for it, so the assignment does not tell.
+    pub fn may_need_new_parts(&self) -> bool {
+        let Some(before) = self.latest_facts() else { return false };
+        let record = self.session.record();
+        let is_newly_accepted =
+            |kind: OfferKind| kind.is_accepted_with(record.capabilities) && !kind.is_accepted_with(before.capabilities);
+        if OfferKind::ALL.into_iter().any(is_newly_accepted) {
+            return true;
+        }
+        // With a hash, the files themselves are compared; see `known_configs`.
+        let has_lost_hash = before.config_reason() == Some(AgentReason::Applied)
+            && record.offers[OfferKind::RemoteConfig].report.as_ref().is_none_or(|report| report.hash.is_empty());
+        has_lost_hash && record.description.as_ref().is_some_and(|attributes| *attributes != before.attributes)
+    }
+
     /// Returns whether the agent has no object yet and its client has many agents. The objects of other clients are
     /// then created first.
     pub fn has_low_priority(&self, client_size: ClientSize) -> bool {
@@ -423,12 +439,12 @@ pub fn received<'a>(
     session: &Session,
     assignment: &AgentAssignment,
 ) -> Received<'a> {
+    if assignment.lacks_update() {
+        return Received::Nothing;
+    }
     let report = session.record().offers[OfferKind::RemoteConfig].report.as_ref();
     // Its facts may not show what another replica has offered. Only its own report is the same for all of them.
     if !assignment.has_revision() || session.is_configured_elsewhere() {
-        if assignment.lacks_update() {
-            return Received::Nothing;
-        }
         let config = report.and_then(|report| report.hash.as_slice().try_into().ok()).map(OfferHash::from_digest);
         let recorded = facts.or_else(|| Some(&object?.facts)).filter(|facts| has_answered(facts));
         let recorded = recorded.and_then(|facts| Some(&*facts.revision.as_ref()?.hash));
@@ -466,9 +482,13 @@ pub fn known_configs(session: &Session, facts: Option<&AgentFacts>) -> Vec<Offer
     }
     let status = &session.record().offers[OfferKind::RemoteConfig];
     let parse = |hash: &[u8]| hash.try_into().ok().map(OfferHash::from_digest);
-    let Some(reported) = status.report.as_ref().and_then(|report| parse(&report.hash)) else { return Vec::new() };
+    let reported = status.report.as_ref().and_then(|report| parse(&report.hash));
+    let sent = session.last_sent(OfferKind::RemoteConfig);
+    if reported.is_none() && sent.is_none() {
+        return Vec::new();
+    }
     let refused = status.failed.as_ref().and_then(|failed| parse(&failed.hash));
-    [Some(reported), refused, session.last_sent(OfferKind::RemoteConfig)].into_iter().flatten().collect()
+    [reported, refused, sent].into_iter().flatten().collect()
 }
 
 /// Returns whether the agent has said anything about its revision.

@@ -413,3 +413,49 @@ async fn agent_that_polls_is_recognised_when_another_replica_gives_it_a_stopped_
     replica.settled().await;
     assert_eq!(replica.facts(agent.uid).unwrap().progress, OfferProgress::Applied);
 }
+
+fn stopped(mut fleets: Vec<FleetEntry>) -> Vec<FleetEntry> {
+    let Offering::Revisions(revisions) = &mut fleets[0].offering else { panic!("revisions") };
+    *revisions = revisions.stopped();
+    fleets
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopped_update_does_not_reach_an_agent_that_accepts_it_only_later() {
+    let replica = Replica::alone(rolling(2, 2, Threshold::All));
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    let accepting = agent.capabilities;
+    agent.capabilities = Capability::ReportsStatus as u64;
+    socket.send_one(&agent.report());
+    replica.settled().await;
+    replica.publish(stopped(rolling(2, 2, Threshold::All)));
+    replica.settled().await;
+
+    agent.capabilities = accepting;
+    assert_eq!(text(&socket.send_one(&agent.report())).as_deref(), Some("current"));
+    replica.publish(rolling(2, 3, Threshold::All));
+    assert_eq!(socket.due().iter().find_map(text).as_deref(), Some("update"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopped_update_does_not_reach_an_agent_that_restarts_without_its_hash_and_with_other_attributes() {
+    let mut fleets = rolling(2, 2, Threshold::All);
+    let template = |source| fleet("telemetry", "edge").rendering(source).revisions().next().cloned();
+    let Offering::Revisions(revisions) = &mut fleets[0].offering else { panic!("revisions") };
+    revisions.current = template("{{ 'current' }}");
+    revisions.update = template("{{ agent.attributes.text }}");
+    let replica = Replica::alone(fleets.clone());
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    agent.attributes.insert("text".into(), "current".into());
+    agent.join(&socket).unwrap();
+    replica.publish(stopped(fleets));
+    socket.close();
+    replica.settled().await;
+
+    let (socket, mut agent) = (replica.open(), Agent::of(agent.uid));
+    agent.attributes.insert("text".into(), "update".into());
+    let mut messages = vec![socket.send_one(&agent.report())];
+    replica.settled().await;
+    messages.extend(socket.due());
+    assert_eq!(messages.iter().filter_map(text).collect::<Vec<_>>(), ["current"]);
+}

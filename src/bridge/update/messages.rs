@@ -76,6 +76,9 @@ impl AgentUpdate<'_> {
         if processed.has_new_attributes {
             self.state.assignment.invalidate();
         }
+        if self.state.may_need_new_parts() {
+            self.state.assignment.deny_stopped_update();
+        }
         processed
     }
 
