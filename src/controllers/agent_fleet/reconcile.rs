@@ -275,7 +275,7 @@ async fn affected_agents(
     if let Some(affected) = &affected
         && let (Some(current), update) = comparison.revisions()
     {
-        let unchanged = Arc::new(UnchangedOffers::new([current, update], affected));
+        let unchanged = Arc::new(UnchangedOffers::new([current, update], affected, comparison.unaccepted()));
         context.unchanged_offers.lock().insert(ObjectKey::of(fleet), (unchanged, tokio::time::Instant::now()));
     }
     context.comparisons.lock().insert(ObjectKey::of(fleet), comparison);

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use jiff::{SignedDuration, Timestamp};
-use opamp::InstanceUid;
+use opamp::{InstanceUid, offers::OfferKind};
 use opamp_operator_api::{
     ObjectKey,
     agent_fleet::{AgentCounts, AgentFailure},
@@ -62,18 +62,29 @@ pub struct UnchangedOffers {
     revisions: [String; 2],
     /// The members whose offer differs, in ascending order.
     affected: Vec<InstanceUid>,
+    /// The members whose offer stays only because they do not accept what is new, in ascending order.
+    unaccepted: Vec<(InstanceUid, OfferKind)>,
 }
 
 impl UnchangedOffers {
-    /// Takes the short hashes of both revisions, and the affected members in the order of their UIDs.
+    /// Takes the short hashes of both revisions, and the results of their comparison in the order of the UIDs.
     #[must_use]
-    pub fn new(revisions: [String; 2], affected: &[AffectedAgent]) -> Self {
-        Self { revisions, affected: affected.iter().map(|member| member.agent.uid).collect() }
+    pub fn new(revisions: [String; 2], affected: &[AffectedAgent], unaccepted: &[(InstanceUid, OfferKind)]) -> Self {
+        let affected = affected.iter().map(|member| member.agent.uid).collect();
+        Self { revisions, affected, unaccepted: unaccepted.to_vec() }
     }
 
-    fn includes(&self, agent: &AgentFacts, shown: &str, offered: &str) -> bool {
+    /// Returns what the results of a member with the revision `shown` say about the revision `offered`.
+    fn results(&self, agent: &AgentFacts, shown: &str, offered: &str) -> Results {
         let is_compared = |hash: &str| self.revisions.iter().any(|compared| compared == hash);
-        is_compared(shown) && is_compared(offered) && self.affected.binary_search(&agent.uid).is_err()
+        if !is_compared(shown) || !is_compared(offered) || self.affected.binary_search(&agent.uid).is_ok() {
+            return Results::OfAnotherRevision;
+        }
+        let [_, update] = &self.revisions;
+        match self.unaccepted.binary_search_by_key(&agent.uid, |(uid, _)| *uid) {
+            Ok(place) if offered == update => Results::Unaccepted(self.unaccepted[place].1),
+            Ok(_) | Err(_) => Results::OfOfferedRevision,
+        }
     }
 }
 
@@ -82,6 +93,8 @@ impl UnchangedOffers {
 enum Results {
     OfOfferedRevision,
     OfAnotherRevision,
+    /// They belong to the previous revision, and the member will not accept this part of the offered one.
+    Unaccepted(OfferKind),
 }
 
 impl FleetCounters {
@@ -116,10 +129,13 @@ impl FleetCounters {
         if !agent.accepts_remote_config() {
             self.counts.unsupported += 1;
         }
-        if agent.is_connected() && agent.config_reason() == Some(AgentReason::Unsupported) {
+        let lacks_files = agent.config_reason() == Some(AgentReason::Unsupported)
+            || results == Results::Unaccepted(OfferKind::RemoteConfig);
+        if agent.is_connected() && lacks_files {
             self.without_files += 1;
         }
-        if agent.is_connected() && agent.lacks_packages() {
+        let lacks_packages = agent.lacks_packages() || results == Results::Unaccepted(OfferKind::Packages);
+        if agent.is_connected() && lacks_packages {
             self.without_packages += 1;
         }
         if !takes_settings(agent) && !takes_more_than_settings(agent) {
@@ -203,10 +219,7 @@ fn results_of(
     if revisions.is_stopped() && revisions.current.as_deref() == Some(&*shown.hash) {
         return Results::OfOfferedRevision;
     }
-    if unchanged.is_some_and(|unchanged| unchanged.includes(agent, &shown.hash, offered)) {
-        return Results::OfOfferedRevision;
-    }
-    Results::OfAnotherRevision
+    unchanged.map_or(Results::OfAnotherRevision, |unchanged| unchanged.results(agent, &shown.hash, offered))
 }
 
 fn takes_settings(agent: &AgentFacts) -> bool {
@@ -345,7 +358,8 @@ mod tests {
             attempt: None,
         };
         let members = facts([member(1), member(2)]);
-        let unchanged = UnchangedOffers { revisions: [shown, next], affected: vec![members[1].uid] };
+        let unchanged =
+            UnchangedOffers { revisions: [shown, next], affected: vec![members[1].uid], unaccepted: Vec::new() };
         let up_to_date = |unchanged| count(&members, "edge-uid", &offered, unchanged, NOW).counts.up_to_date;
         assert_eq!((up_to_date(Some(&unchanged)), up_to_date(None)), (1, 0));
     }
@@ -449,5 +463,23 @@ mod tests {
             let FleetCounters { counts, present, .. } = counters(vec![agent, other.clone()]);
             assert_eq!((counts.up_to_date, counts.failed, present), expected);
         }
+    }
+
+    #[test]
+    fn member_that_will_not_accept_the_update_is_not_up_to_date_before_it_is_assigned() {
+        let members = facts([member(1), member(2), member(3)]);
+        let previous = members[0].revision.as_ref().unwrap().hash.to_string();
+        let unaccepted = [(members[0].uid, OfferKind::Packages), (members[1].uid, OfferKind::RemoteConfig)];
+        let unchanged = UnchangedOffers::new([previous, "next".into()], &[], &unaccepted);
+        let next = Some("next".to_owned());
+        let offered = RevisionReferences {
+            current: next.clone(),
+            update: next,
+            threshold: Threshold::All,
+            rollout_epoch: 3,
+            attempt: None,
+        };
+        let counters = count(&members, "edge-uid", &offered, Some(&unchanged), NOW);
+        assert_eq!((counters.counts.up_to_date, counters.without_packages, counters.without_files), (1, 1, 1));
     }
 }

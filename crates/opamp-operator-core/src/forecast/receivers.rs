@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, slice, sync::Arc};
 
-use opamp::{InstanceUid, memory::MemoryAccount, reports::Attributes};
+use opamp::{InstanceUid, memory::MemoryAccount, offers::OfferKind, reports::Attributes};
 use opamp_operator_api::agent::Agent;
 
 use super::members::Membership;
@@ -88,7 +88,9 @@ impl KnownRevisions {
         let (previous, next) = (old.as_ref().map(|old| old.without_files()), new.without_files());
         let result = if let Some(error) = affected.error {
             PredictedResult::Fails(error.to_string())
-        } else if next.has_new_prerequisites(previous, agent.capabilities, |key| attributes.get(key)) {
+        } else if OfferKind::Packages.is_accepted_with(agent.capabilities)
+            && next.has_new_packages(previous, |key| attributes.get(key))
+        {
             let unchecked = || check_components(agent.uid, &attributes, None, new);
             next.prerequisite_fault(|key| attributes.get(key)).map_or_else(unchecked, PredictedResult::Fails)
         } else if gets_files {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use opamp::{capabilities::CapabilitySet, memory::decoded_json_bytes, offers::OfferKind};
+use opamp::memory::decoded_json_bytes;
 use opamp_operator_api::{
     remote_config::{ConfigFormat, TemplateMode},
     selector::AttributeSelector,
@@ -285,15 +285,9 @@ impl Revision {
         versions
     }
 
-    /// Returns whether an agent needs other prerequisites for this revision than for the previous one.
-    pub fn has_new_prerequisites<'a>(
-        &self,
-        previous: Option<&Self>,
-        capabilities: CapabilitySet,
-        attribute: impl Fn(&str) -> Option<&'a str>,
-    ) -> bool {
-        OfferKind::Packages.is_accepted_with(capabilities)
-            && has_new_packages(previous.map_or(&[], |it| &it.packages), &self.packages, attribute)
+    /// Returns whether this revision has other packages for an agent than the previous one.
+    pub fn has_new_packages<'a>(&self, previous: Option<&Self>, attribute: impl Fn(&str) -> Option<&'a str>) -> bool {
+        has_new_packages(previous.map_or(&[], |it| &it.packages), &self.packages, attribute)
     }
 
     /// Returns why the agent with these attributes cannot get its prerequisites.

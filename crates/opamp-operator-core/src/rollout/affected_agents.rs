@@ -8,7 +8,8 @@ use std::{
 };
 
 use opamp::{
-    InstanceUid, memory::MemoryAccount, messages::AgentCapabilities as Capability, reports::Attributes, text::shorten,
+    InstanceUid, memory::MemoryAccount, messages::AgentCapabilities as Capability, offers::OfferKind,
+    reports::Attributes, text::shorten,
 };
 
 use crate::{
@@ -33,6 +34,8 @@ pub struct AffectedAgent {
     pub bucket: Bucket,
     /// Whether the update changes a section of the connection settings that the agent accepts.
     pub gets_settings: bool,
+    /// How many of the three kinds of offers change for the agent: files, settings and packages.
+    pub changed_kinds: u8,
     /// Why the files of the update cannot be offered to the agent.
     pub error: Option<Arc<str>>,
 }
@@ -72,6 +75,7 @@ pub struct RevisionComparison {
     files: HashMap<InstanceUid, FilesComparison>,
     /// The files of the last agent in both revisions. The next agent probably gets the same ones.
     last_files: Vec<Arc<AgentFiles>>,
+    unaccepted: Vec<(InstanceUid, OfferKind)>,
 }
 
 /// The result for the files of one agent. It is valid while the agent has these attributes.
@@ -87,7 +91,7 @@ impl RevisionComparison {
     /// Creates a comparison without results. `current` is `None` for the first revision of a fleet.
     #[must_use]
     pub fn new(current: Option<Arc<LoadedRevision>>, update: Arc<LoadedRevision>, secrets: SecretContent) -> Self {
-        Self { current, update, secrets, files: HashMap::new(), last_files: Vec::new() }
+        Self { current, update, secrets, files: HashMap::new(), last_files: Vec::new(), unaccepted: Vec::new() }
     }
 
     /// Returns whether both compare the same revisions, so that the results of one are valid for the other.
@@ -129,6 +133,7 @@ impl RevisionComparison {
         let changed_sections = self.changed_sections();
         let update = self.update.hash().short();
         let mut affected = Vec::new();
+        self.unaccepted.clear();
         for agent in members.iter().filter(|agent| !agent.is_pending) {
             let files = known.entry(agent.uid).or_insert_with(|| self.compare_files(agent));
             if files.attributes != agent.attributes {
@@ -137,19 +142,34 @@ impl RevisionComparison {
             let gets_files = agent.accepts_remote_config() && files.is_changed;
             let gets_settings = changed_sections.iter().any(|section| agent.capabilities.has(*section));
             let may_be_affected = agent.lacks_attributes && agent.is_unknown;
-            if gets_files || gets_settings || may_be_affected || self.has_new_prerequisites(agent) {
+            let has_new_packages = self.has_new_packages(agent);
+            let gets_packages = has_new_packages && OfferKind::Packages.is_accepted_with(agent.capabilities);
+            let changed_kinds = u8::from(gets_files) + u8::from(gets_settings) + u8::from(gets_packages);
+            if changed_kinds > 0 || may_be_affected {
                 affected.push(AffectedAgent {
                     agent: Arc::clone(agent),
                     bucket: *files.bucket.get_or_insert_with(|| Bucket::of(&agent.uid, &update)),
                     gets_settings,
+                    changed_kinds,
                     error: if gets_files { files.error.clone() } else { None },
                 });
+            } else if files.is_changed {
+                self.unaccepted.push((agent.uid, OfferKind::RemoteConfig));
+            } else if has_new_packages {
+                self.unaccepted.push((agent.uid, OfferKind::Packages));
             }
         }
         self.files = known;
         // No memory account pays for these files.
         self.last_files.clear();
         affected
+    }
+
+    /// Returns the members that the last call of [`Self::affected`] has left out only because they do not accept this
+    /// kind of offer, in the same order.
+    #[must_use]
+    pub fn unaccepted(&self) -> &[(InstanceUid, OfferKind)] {
+        &self.unaccepted
     }
 
     /// Returns the sections of the connection settings that the update changes, as the capabilities that they need.
@@ -159,9 +179,9 @@ impl RevisionComparison {
         update.changed_sections(current.map(AsRef::as_ref))
     }
 
-    fn has_new_prerequisites(&self, agent: &AgentFacts) -> bool {
+    fn has_new_packages(&self, agent: &AgentFacts) -> bool {
         let current = self.current.as_ref().map(|current| current.without_files());
-        self.update.without_files().has_new_prerequisites(current, agent.capabilities, |key| agent.attributes.get(key))
+        self.update.without_files().has_new_packages(current, |key| agent.attributes.get(key))
     }
 
     fn compare_files(&mut self, agent: &AgentFacts) -> FilesComparison {
@@ -244,7 +264,8 @@ mod tests {
             agent["status"]["capabilities"] = json!([capability]);
             let affected = comparison.affected(&facts([agent]));
             assert_eq!(affected.first().map(|member| member.error.is_some()), has_error, "{case}");
-            assert!(affected.iter().all(|member| !member.gets_settings), "{case}");
+            assert!(affected.iter().all(|member| !member.gets_settings && member.changed_kinds == 1), "{case}");
+            assert_eq!(comparison.unaccepted().len(), usize::from(case == "accepts no files"), "{case}");
         }
     }
 

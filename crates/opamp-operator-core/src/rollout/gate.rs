@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use opamp::InstanceUid;
 use opamp_operator_api::{
-    agent_fleet::AgentFleet,
+    agent_fleet::{AgentFleet, RevisionOutcome},
     reasons::FleetReason,
     rollout::{RolloutCounts, RolloutPace, RolloutStep},
 };
@@ -180,6 +180,9 @@ impl Step<'_> {
             let has_connected = self.affected.iter().any(|member| member.agent.is_connected());
             return Gate::Wait(if has_connected { FleetReason::RollingOut } else { FleetReason::WaitingForAgents });
         }
+        if results.counts.succeeded == 0 && self.would_seem_proven() {
+            return Gate::Wait(FleetReason::Untried);
+        }
         if self.is_manual() && !self.is_continued {
             return Gate::Wait(FleetReason::AwaitingContinue);
         }
@@ -191,6 +194,13 @@ impl Step<'_> {
             return Gate::Wait(FleetReason::RollingOut);
         }
         self.next_step().map_or(Gate::Wait(FleetReason::WaitingForAgents), Gate::Pass)
+    }
+
+    /// Returns whether a promoted update would replace the last good revision without a trial. Once it is the current
+    /// revision, nothing shows any more that it has changed nothing for the members that run it.
+    fn would_seem_proven(&self) -> bool {
+        let has_unaffected = !self.affected.is_empty() && self.affected.len() < self.inputs.members.len();
+        has_unaffected && history::current_outcome(&self.rollout.status) == Some(RevisionOutcome::Completed)
     }
 
     fn has_succeeded(&self, results: &StepResults) -> bool {

@@ -125,7 +125,7 @@ impl<'a> Story<'a> {
 
     fn untried(&self) -> String {
         let revision = self.revision();
-        let is_waiting = self.status.current_revision != self.status.update_revision;
+        let is_waiting = self.status.current_revision != self.status.update_revision && self.rollout.step == 0;
         match self.status.current_revision.as_ref().filter(|_| is_waiting) {
             Some(current) => {
                 format!("no agent has run {revision} yet; new members get {current}, and then the steps begin")

@@ -90,6 +90,7 @@ impl World {
             agent: Arc::clone(agent),
             bucket: Bucket::of(&agent.uid, ""),
             gets_settings: false,
+            changed_kinds: 1,
             error: None,
         };
         let affected: Vec<_> = self.members.iter().map(affected).collect();

@@ -194,3 +194,38 @@ fn aborted_return_from_a_promoted_revision_does_not_go_further_back() {
     assert_eq!(fleet.command(Abort).run(10), RolloutAborted);
     assert_eq!(fleet.status().current_revision.as_deref(), Some("promoted"));
 }
+
+#[test]
+fn member_that_a_promoted_revision_does_not_affect_cannot_make_it_good() {
+    let mut fleet = ScriptedFleet::with(3, &json!({}));
+    fleet.unaffected.insert(2);
+    fleet.set_connected(0..2, False);
+    fleet.edit("sick").run(70);
+    assert_eq!(fleet.command(Promote).run(3_600), Untried);
+    assert!(fleet.message().ends_with("new members get it at once"), "{}", fleet.message());
+    fleet.set_connected(0..2, True);
+    fleet.run(10);
+    assert_eq!(fleet.having("sick").len(), 3, "a user has promoted it");
+    assert_eq!((fleet.edit("bad").run(30), fleet.having("first").len()), (RolledBack, 3));
+}
+
+#[test]
+fn promoted_revision_is_completed_when_an_affected_member_runs_it() {
+    let mut fleet = ScriptedFleet::with(3, &json!({}));
+    fleet.unaffected.insert(2);
+    fleet.set_connected(0..2, False);
+    fleet.edit("second").run(70);
+    fleet.command(Promote).run(3_600);
+    fleet.set_connected([0], True);
+    assert_eq!((fleet.run(60), outcome(&fleet)), (Completed, RevisionOutcome::Completed));
+}
+
+#[test]
+fn first_step_prefers_the_agent_that_gets_most_of_the_update() {
+    for number in [3, 11] {
+        let mut fleet = ScriptedFleet::twenty();
+        fleet.gets_packages_too = Some(number);
+        fleet.edit("second").run(10);
+        assert_eq!(fleet.having("second"), [number]);
+    }
+}

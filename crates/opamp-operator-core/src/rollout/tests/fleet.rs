@@ -63,6 +63,10 @@ pub struct ScriptedFleet {
     pub received: BTreeMap<String, BTreeSet<usize>>,
     /// The number of agents for which the templates of an update fail.
     pub failing_templates: usize,
+    /// The agents for which no update changes anything.
+    pub unaffected: BTreeSet<usize>,
+    /// The agent that gets more parts of an update than the others.
+    pub gets_packages_too: Option<usize>,
     /// How far the news lags behind.
     pub news_age: SignedDuration,
     pub other_fleets: usize,
@@ -91,6 +95,8 @@ impl ScriptedFleet {
             members,
             received,
             failing_templates: 0,
+            unaffected: BTreeSet::new(),
+            gets_packages_too: None,
             news_age: SignedDuration::ZERO,
             other_fleets: 0,
             resumed_at: None,
@@ -209,10 +215,11 @@ impl ScriptedFleet {
                 self.agent(number).revision = Some(offered.follow(Some(&previous), &previous, now));
                 continue;
             }
-            if hash.starts_with("sick") {
+            let is_affected = !self.unaffected.contains(&number);
+            if is_affected && hash.starts_with("sick") {
                 self.set_healthy([number], ConditionStatus::False);
             }
-            let fails = hash.starts_with("bad") || hash.starts_with("half") && number % 2 == 0;
+            let fails = is_affected && (hash.starts_with("bad") || hash.starts_with("half") && number % 2 == 0);
             self.received.entry(hash).or_default().insert(number);
             let agent = self.agent(number);
             agent.progress = if fails { refused(now) } else { OfferProgress::Applied };
@@ -223,10 +230,12 @@ impl ScriptedFleet {
 
     pub fn plan(&self) -> RolloutPlan {
         let update = self.fleet.status.as_ref().and_then(|status| status.update_revision.as_deref());
-        let affected = self.members.iter().enumerate().map(|(number, agent)| AffectedAgent {
+        let affected = self.members.iter().enumerate().filter(|(number, _)| !self.unaffected.contains(number));
+        let affected = affected.map(|(number, agent)| AffectedAgent {
             agent: Arc::clone(agent),
             bucket: Bucket::of(&agent.uid, update.unwrap_or_default()),
             gets_settings: update == Some("settings"),
+            changed_kinds: if self.gets_packages_too == Some(number) { 2 } else { 1 },
             error: (number < self.failing_templates).then(|| "undefined value".into()),
         });
         let inputs = RolloutInputs {
