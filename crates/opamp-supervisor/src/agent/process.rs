@@ -115,6 +115,14 @@ impl Process {
         let _ = process::kill_process_group(self.pid, Signal::KILL);
         if timeout(KILL_TIMEOUT, self.view.exit_with_output()).await.is_err() {
             tracing::error!("The agent has not ended after SIGKILL");
+            return;
+        }
+        let is_output_open = self.view.printed.has_changed().is_ok();
+        if is_output_open {
+            tracing::error!(
+                "The agent's output is still open, so a process may have left its group and keep running; \
+                 let a wrapper start the agent with exec"
+            );
         }
     }
 }

@@ -51,17 +51,18 @@ pub fn become_agent(supervisor: i32, program: &OsStr, arguments: &[OsString]) ->
 
 /// Waits until the supervisor's end of the pipe is closed, and then kills this process group.
 pub fn guard() -> ExitCode {
-    // Without the handler, the guard still does its work until the agent is stopped.
-    drop(survive_sigterm());
+    // Without the handlers, the guard still does its work until the agent is stopped.
+    drop(survive_signals());
     // An error also means that the pipe is gone.
     drop(io::copy(&mut io::stdin(), &mut io::sink()));
     process::kill_current_process_group(Signal::KILL).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 /// The whole group gets SIGTERM when the agent must stop, and the supervisor can be killed during the grace period.
-/// tokio never removes a handler.
-fn survive_sigterm() -> io::Result<()> {
+/// The other signals come from wrappers, or from `pkill` with the supervisor's name. tokio never removes a handler.
+fn survive_signals() -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let _context = runtime.enter();
-    signal(SignalKind::terminate()).map(drop)
+    let signals = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
+    signals.into_iter().try_for_each(|it| signal(SignalKind::from_raw(it.as_raw())).map(drop))
 }

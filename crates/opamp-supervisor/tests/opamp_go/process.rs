@@ -81,6 +81,45 @@ fn an_agent_behind_a_wrapper_does_not_outlive_a_supervisor_that_is_killed_while_
 }
 
 #[test]
+fn an_agent_behind_a_wrapper_does_not_outlive_a_hangup_of_the_supervisor_and_its_guard() {
+    let (server, mut machine) = with_local_config("name=wrapped");
+    let wrapper = format!("#!/bin/sh\n\"$MACHINE/{AGENT}\" \"$@\"\nexit $?\n");
+    machine.file["agent"]["executable"] = json!(machine.install("wrapper", &wrapper));
+    let supervisor = machine.start();
+    server.await_healthy();
+    let is_guard = |process: &Pid| read(*process, "cmdline") == "opamp-supervisor\0guard\0";
+    // SIGHUP has the number 1, and so the lowest bit in the mask of handled signals.
+    let handles_hangup = |process: &Pid| {
+        let status = read(*process, "status");
+        let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
+        mask.is_some_and(|mask| mask & 1 == 1)
+    };
+    let guard = wait_for("the guard", || machine.processes().into_iter().filter(is_guard).find(handles_hangup));
+    kill_process(guard, Signal::HUP).unwrap();
+
+    supervisor.end(Signal::KILL);
+
+    wait_until("the end of all processes", || machine.processes().is_empty());
+}
+
+#[test]
+fn the_log_tells_of_a_process_that_has_left_the_group() {
+    let (server, mut machine) =
+        with_local_config("name=careless; setsid sh -c 'touch \"$MACHINE/left\"; exec sleep 999' &");
+    machine.file["agent"]["stop_grace_period"] = json!("1s");
+    let supervisor = machine.start();
+    server.await_healthy();
+    wait_until("the new session", || machine.path("left").exists());
+
+    supervisor.stop();
+
+    for process in machine.processes() {
+        let _ = kill_process(process, Signal::KILL); // the guard may have ended meanwhile
+    }
+    assert_contains(&machine.log(), "let a wrapper start the agent with exec");
+}
+
+#[test]
 fn an_agent_that_ignores_sigterm_is_killed_after_the_grace_period() {
     let (_server, mut machine) = with_local_config("name=stubborn; trap '' TERM");
     machine.file["agent"]["stop_grace_period"] = json!("1s");
