@@ -7,6 +7,7 @@ use opamp::{
     messages::{AgentConfigFile, AgentConfigMap},
     text::shorten,
 };
+use prost::Message as _;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -28,6 +29,9 @@ const FILES_LIMIT: usize = 256;
 
 /// Maximum size of the remote files together, in bytes. Each kept release has them in memory, and so do its copies.
 const BYTES_LIMIT: usize = 8 << 20;
+
+/// Maximum size of the rest of a release in bytes: the names and types of the files, destinations, and the package.
+const METADATA_LIMIT: usize = 1 << 20;
 
 /// Maximum size of a collector's remote files together, in bytes, and the maximum of their [`yaml::weight`]. Large
 /// real configurations have some tens of kilobytes.
@@ -53,6 +57,8 @@ pub enum RenderError {
     TooManyFiles,
     #[error("the configuration has more than {limit} bytes")]
     TooLarge { limit: usize },
+    #[error("the names, content types and destinations have more than {METADATA_LIMIT} bytes")]
+    TooMuchMetadata,
     #[error("the configuration has too many values, or its aliases expand to too much")]
     TooHeavy,
     #[error("the file name {0:?} is not allowed; use a plain name without a directory")]
@@ -78,6 +84,9 @@ pub fn render(
     settings: &Settings,
     identity: &BTreeMap<String, String>,
 ) -> Result<Option<Rendition>, RenderError> {
+    let no_files = BTreeMap::new();
+    let remote = release.config.as_ref().and_then(|offer| offer.config.as_ref()).map_or(&no_files, |it| &it.config_map);
+    check_size(release, remote, settings)?;
     if release.config.is_none() && !settings.agent.has_local_config() {
         // Destinations that cannot be used would fail each configuration that comes later.
         if settings.agent.kind == AgentKind::Collector {
@@ -85,19 +94,29 @@ pub fn render(
         }
         return Ok(None);
     }
-    let no_files = BTreeMap::new();
-    let remote = release.config.as_ref().and_then(|offer| offer.config.as_ref()).map_or(&no_files, |it| &it.config_map);
-    if remote.len() > FILES_LIMIT {
-        return Err(RenderError::TooManyFiles);
-    }
-    let limit = if settings.agent.kind == AgentKind::Collector { COLLECTOR_BYTES_LIMIT } else { BYTES_LIMIT };
-    if remote.values().map(|file| file.body.len()).sum::<usize>() > limit {
-        return Err(RenderError::TooLarge { limit });
-    }
     match settings.agent.kind {
         AgentKind::Collector => render_collector(remote, release, settings, identity).map(Some),
         AgentKind::Generic => render_generic(remote, settings).map(Some),
     }
+}
+
+fn check_size(
+    release: &Release,
+    remote: &BTreeMap<String, AgentConfigFile>,
+    settings: &Settings,
+) -> Result<(), RenderError> {
+    if remote.len() > FILES_LIMIT {
+        return Err(RenderError::TooManyFiles);
+    }
+    let limit = if settings.agent.kind == AgentKind::Collector { COLLECTOR_BYTES_LIMIT } else { BYTES_LIMIT };
+    let bytes = remote.values().map(|file| file.body.len()).sum::<usize>();
+    if bytes > limit {
+        return Err(RenderError::TooLarge { limit });
+    }
+    if release.encoded_len() > bytes + METADATA_LIMIT {
+        return Err(RenderError::TooMuchMetadata);
+    }
+    Ok(())
 }
 
 /// Returns whether a name stays in its directory.
@@ -193,16 +212,16 @@ fn merge_sources(
     let mut weight = 0;
     for source in &settings.agent.sources {
         if let ConfigSource::Local(content) = source {
-            let document = parse("local", content.as_bytes())?;
+            let document = parse_local(content)?;
             add(document.clone(), document);
             continue;
         }
-        let locals = settings.agent.local_configs().map(|content| parse("local", content.as_bytes()));
-        let locals = locals.collect::<Result<Vec<_>, _>>()?;
+        let locals = settings.agent.local_configs().map(parse_local).collect::<Result<Vec<_>, _>>()?;
         for (name, file) in remote {
             let written = parse(name, &file.body)?;
             let mut confined = written.clone();
             settings.policy.confine(&mut confined, machine)?;
+            let (written, confined) = (nest_keys(name, written)?, nest_keys(name, confined)?);
             locals.iter().try_for_each(|local| settings.policy.check_overlap(&written, local))?;
             weight += yaml::weight(&written).max(yaml::weight(&confined));
             if weight > COLLECTOR_WEIGHT_LIMIT {
@@ -212,6 +231,14 @@ fn merge_sources(
         }
     }
     Ok(merged)
+}
+
+fn parse_local(content: &str) -> Result<Value, RenderError> {
+    nest_keys("local", parse("local", content.as_bytes())?)
+}
+
+fn nest_keys(name: &str, document: Value) -> Result<Value, RenderError> {
+    yaml::nest_keys(document).map_err(|reason| RenderError::Syntax { file: shorten(name, 100), reason })
 }
 
 fn parse(name: &str, body: &[u8]) -> Result<Value, RenderError> {
@@ -285,6 +312,31 @@ mod tests {
     fn deep_text_with_many_lines_cannot_blow_up_the_effective_configuration() {
         let file = format!("{}\"{}\"{}", "{a: ".repeat(55), "a\\n".repeat(600_000), "}".repeat(55)).leak();
         assert_eq!(render_with("", &release(&[("a", file)])).err(), Some(RenderError::TooHeavy.to_string()));
+    }
+
+    #[test]
+    fn no_field_of_a_release_escapes_the_limits() {
+        let large = "a".repeat(METADATA_LIMIT);
+        let mut with_type = release(&[("a", "a: 1")]);
+        let files = &mut with_type.config.as_mut().unwrap().config.as_mut().unwrap().config_map;
+        files.get_mut("a").unwrap().content_type.clone_from(&large);
+        let other_connections = [(large, OtherConnectionSettings::default())].into();
+        let destinations = Some(ConnectionSettingsOffers { other_connections, ..<_>::default() });
+        for release in [with_type, Release { destinations, ..Release::default() }] {
+            assert_eq!(render_with("", &release).err(), Some(RenderError::TooMuchMetadata.to_string()));
+        }
+    }
+
+    #[test]
+    fn local_keys_with_two_colons_merge_and_are_protected_like_nested_ones() {
+        let local = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&local, "exporters::otlp::key: s3cret\nservice::telemetry::logs::level: warn").unwrap();
+        let settings = format!("  config_files: [{}]\npolicy: {{environment: []}}", local.path().display());
+        let config = config_of(&render_with(&settings, &release(&[("a", "exporters: {debug: {}}")])).unwrap());
+        let exporters = json!({"debug": {}, "otlp": {"key": "s3cret"}});
+        assert_eq!(config, json!({"exporters": exporters, "service": {"telemetry": {"logs": {"level": "info"}}}}));
+        let error = render_with(&settings, &release(&[("a", "exporters: {otlp: {endpoint: server}}")])).err().unwrap();
+        assert!(error.starts_with("a local file already defines this component"), "{error}");
     }
 
     #[test]

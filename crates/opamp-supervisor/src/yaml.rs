@@ -1,11 +1,17 @@
 //! Reads and merges YAML like the OpenTelemetry Collector.
 
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 
 /// The nodes and the bytes that aliases may add even to the shortest document.
 const ALIAS_EVENTS: usize = 10_000;
 const ALIAS_BYTES: usize = 256 << 10;
+
+/// Maximum depth of a document.
+const DEPTH_LIMIT: usize = 64;
+
+/// How often the keys of a document may contain `::`. Each costs a map.
+const SEPARATORS_LIMIT: usize = 1_000;
 
 /// A document is not valid. The text has the line, and quotes no value.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -24,7 +30,7 @@ pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: alias_events },
         budget: serde_saphyr::budget! {
             max_nodes: 100_000,
-            max_depth: 64,
+            max_depth: DEPTH_LIMIT,
             max_anchors: 1_000,
             max_recorded_anchor_events: alias_events,
             max_recorded_anchor_bytes: scalar_bytes,
@@ -34,6 +40,28 @@ pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
     };
     serde_saphyr::from_str_with_options(text, options)
         .map_err(|error| YamlError(error.render_with_formatter(&serde_saphyr::UserMessageFormatter)))
+}
+
+/// Replaces each key `a::b` outside of lists with two nested keys, as the collector does before it merges files. If
+/// one file had both `a` and `a::b`, the collector would keep one of them at random.
+pub fn nest_keys(document: Value) -> Result<Value, YamlError> {
+    nest(document, 0, &mut 0)
+}
+
+fn nest(value: Value, depth: usize, separators: &mut usize) -> Result<Value, YamlError> {
+    let Value::Object(map) = value else { return Ok(value) };
+    let mut nested = json!({});
+    for (key, child) in map {
+        let added = key.matches("::").count();
+        *separators += added;
+        if *separators > SEPARATORS_LIMIT || depth + added > DEPTH_LIMIT {
+            return Err(YamlError("the keys contain :: too often; write them as nested keys".into()));
+        }
+        let child = nest(child, depth + added + 1, separators)?;
+        let parts: Vec<_> = key.split("::").collect();
+        merge(&mut nested, parts.into_iter().rfold(child, |inner, part| Map::from_iter([(part.into(), inner)]).into()));
+    }
+    Ok(nested)
 }
 
 /// Returns a measure for the memory of a document, and for its length as YAML: its texts, and 100 bytes for each value
@@ -76,8 +104,6 @@ pub fn write_unambiguously(document: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -85,6 +111,18 @@ mod tests {
         let mut document = json!({"kept": 1, "map": {"a": 1}, "list": [1], "erased": {"a": 1}});
         merge(&mut document, json!({"map": {"b": 2}, "list": [2], "erased": null}));
         assert_eq!(document, json!({"kept": 1, "map": {"a": 1, "b": 2}, "list": [2], "erased": null}));
+    }
+
+    #[test]
+    fn keys_with_two_colons_are_nested_outside_of_lists() {
+        let document = json!({"a": {"b::c": 1}, "a::d": [{"e::f": 2}]});
+        assert_eq!(nest_keys(document), Ok(json!({"a": {"b": {"c": 1}, "d": [{"e::f": 2}]}})));
+    }
+
+    #[test]
+    fn keys_cannot_make_a_document_deep_or_large() {
+        assert!(nest_keys(json!({"a::".repeat(40): {"a::".repeat(40): 1}})).is_err());
+        assert!(nest_keys((0..1_001).map(|number| (format!("{number}::a"), 1)).collect()).is_err());
     }
 
     #[test]

@@ -111,13 +111,14 @@ impl Policy {
     }
 
     /// Checks that a remote file leaves the components of a local one alone. With another endpoint, an exporter would
-    /// send its secrets to the server.
+    /// send its secrets to the server. The keys of the local file must be [nested](crate::yaml::nest_keys).
     pub fn check_overlap(&self, remote: &Value, local: &Value) -> Result<(), PolicyViolation> {
         if self.allows_everything() {
             return Ok(());
         }
         for kind in COMPONENT_KINDS {
-            if let Some(id) = component_ids(local, kind).into_iter().find(|id| remote[kind].get(id).is_some()) {
+            let Some(components) = local[kind].as_object() else { continue };
+            if let Some(id) = components.keys().find(|id| remote[kind].get(id).is_some()) {
                 return Err(violation(&[kind, id], BrokenRule::LocalComponent));
             }
         }
@@ -131,15 +132,6 @@ impl Policy {
         }
         TextCheck::new(self, machine).value(file, &mut Vec::new(), Position::Alone)
     }
-}
-
-/// Returns the components of one kind that a file defines. The collector reads `a::b` as two nested keys.
-fn component_ids<'a>(file: &'a Value, kind: &str) -> Vec<&'a str> {
-    let first_part = |key: &'a str| key.split_once("::").map_or(key, |(first, _)| first);
-    let keys = |map: &'a Value| map.as_object().into_iter().flat_map(|map| map.keys().map(String::as_str));
-    let in_section = keys(&file[kind]);
-    let at_the_top = keys(file).filter_map(|key| key.strip_prefix(kind)?.strip_prefix("::"));
-    in_section.chain(at_the_top).map(first_part).collect()
 }
 
 /// With the exporter `debug`, the collector's own log has all data. Capabilities decide where that may go.

@@ -32,9 +32,9 @@ fn is_key_of_path(keys: &[&str]) -> bool {
 /// or is a pattern below the root.
 pub fn named_by<'a>(text: &'a str, keys: &[&str]) -> Option<&'a str> {
     let is_stream = matches!(text, "stdout" | "stderr") && keys.last().is_some_and(|key| key.ends_with("output_paths"));
-    // Patterns that exclude files read none.
-    let is_exclusion = matches!(keys, [_, _, "exclude"]);
-    if text.is_empty() || is_stream || is_exclusion {
+    // Patterns that exclude files, or that filter the file systems of `hostmetrics`, read nothing.
+    let is_filter = matches!(keys, [_, _, "exclude"] | ["receivers", _, "scrapers", "filesystem", _, "mount_points"]);
+    if text.is_empty() || is_stream || is_filter {
         return None;
     }
     if let Some(path) = ["file://", "unix://", "file:", "unix:"].iter().find_map(|scheme| text.strip_prefix(scheme)) {
@@ -55,11 +55,19 @@ pub fn is_inside(text: &str, allowed: &[PathBuf], storage: &Path) -> bool {
     if text.matches('/').count() > DEPTH_LIMIT || may_be_url(text) || may_lead_upwards(text) {
         return false;
     }
-    let fixed: PathBuf = Path::new(text)
+    // Only the component knows how it reads the text, and each way can pass another link.
+    let as_pattern: PathBuf = Path::new(text)
         .components()
         .take_while(|it| !it.as_os_str().to_string_lossy().contains(PATTERN_CHARACTERS))
         .collect();
-    let Some((path, storage)) = resolve(&fixed).zip(resolve(storage)) else { return false };
+    let as_url = text.split(['?', '#']).next().unwrap_or_default();
+    let mut readings = vec![Path::new(text), Path::new(as_url), &as_pattern];
+    readings.dedup();
+    readings.into_iter().all(|path| leads_inside(path, allowed, storage))
+}
+
+fn leads_inside(path: &Path, allowed: &[PathBuf], storage: &Path) -> bool {
+    let Some((path, storage)) = resolve(path).zip(resolve(storage)) else { return false };
     if path.starts_with(&storage) || storage.starts_with(&path) {
         return false;
     }

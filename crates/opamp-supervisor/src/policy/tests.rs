@@ -9,9 +9,12 @@ fn confine(file: &str) -> Result<Value, String> {
     let root = tempfile::tempdir().unwrap();
     let (logs, storage) = (root.path().join("logs"), root.path().join("logs/own/storage"));
     fs::create_dir_all(&storage).unwrap();
+    fs::create_dir_all(logs.join("app")).unwrap();
     fs::write(logs.join("token"), "a${file:/etc/shadow}\n").unwrap();
     fs::write(logs.join("path"), "/etc/shadow").unwrap();
     symlink("/etc", logs.join("link")).unwrap();
+    symlink("/etc", logs.join("app/[1]")).unwrap();
+    symlink("/etc", logs.join("app/link")).unwrap();
     symlink("/etc/absent", logs.join("dangling")).unwrap();
     let kinds = [("receivers", vec!["filelog".into(), "otlp".into()]), ("extensions", vec!["health_check".into()])];
     let policy = Policy {
@@ -55,6 +58,7 @@ fn paths_in_listed_directories_and_parts_of_urls_are_allowed() {
     for setting in [
         "include: [ROOT/logs/app/**/*.log, 'ROOT/logs/app/*.{log,txt}']",
         "exclude: [/etc/*]",
+        "scrapers: {filesystem: {exclude_mount_points: {mount_points: [/dev/*]}}}",
         "token: ${file:ROOT/logs/token}",
         "endpoint: https://example.com/etc/passwd",
         "traces_url_path: /v1/traces",
@@ -98,6 +102,9 @@ fn no_spelling_of_a_path_leaves_the_listed_directories() {
         "unknown: file://ROOT/logs/%6cink/shadow",
         "unknown: file://ROOT/logs/own/%73torage/releases.pb",
         "output_paths: [ROOT/logs/dangling]",
+        "output_paths: ['file://ROOT/logs/app/link?']",
+        "output_paths: ['file://ROOT/logs/app/link#']",
+        "token: '${file:ROOT/logs/app/[1]/passwd}'",
         "token: Bearer ${file:/etc/shadow}",
     ] {
         let error = check_setting(setting).unwrap_err();
@@ -137,13 +144,9 @@ fn references_cannot_hide_anything() {
 fn remote_file_cannot_redirect_a_local_exporter() {
     let policy = Policy { environment: Some(Vec::new()), ..Policy::default() };
     let remote = |id: &str| serde_json::json!({"exporters": {id: {"endpoint": "server"}}});
-    for local in
-        ["exporters: {otlp: {key: s3cret}}", "exporters: {'otlp::key': s3cret}", "exporters::otlp::key: s3cret"]
-    {
-        let local = crate::yaml::read(local).unwrap();
-        assert_eq!(policy.check_overlap(&remote("otlp/2"), &local), Ok(()));
-        assert_eq!(policy.check_overlap(&remote("otlp"), &local).unwrap_err().rule, BrokenRule::LocalComponent);
-    }
+    let local = crate::yaml::read("exporters: {otlp: {key: s3cret}}").unwrap();
+    assert_eq!(policy.check_overlap(&remote("otlp/2"), &local), Ok(()));
+    assert_eq!(policy.check_overlap(&remote("otlp"), &local).unwrap_err().rule, BrokenRule::LocalComponent);
 }
 
 #[test]
