@@ -57,7 +57,9 @@ pub enum RenderError {
     TooManyFiles,
     #[error("the configuration has more than {limit} bytes")]
     TooLarge { limit: usize },
-    #[error("the names, content types and destinations have more than {METADATA_LIMIT} bytes")]
+    #[error(
+        "the names and types of the files, the destinations and the package's description have more than {METADATA_LIMIT} bytes"
+    )]
     TooMuchMetadata,
     #[error("the configuration has too many values, or its aliases expand to too much")]
     TooHeavy,

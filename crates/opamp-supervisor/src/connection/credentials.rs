@@ -48,6 +48,8 @@ impl Stored for Credentials {
 /// Why offered settings are not even tried. The server gets the text.
 #[derive(Debug, thiserror::Error)]
 pub enum OfferError {
+    #[error("the settings have more than {} bytes", super::OFFER_LIMIT)]
+    TooLarge,
     #[error(transparent)]
     Incomplete(#[from] SettingsError),
     #[error(transparent)]

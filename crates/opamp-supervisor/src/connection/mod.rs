@@ -11,11 +11,15 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use opamp::messages::{AgentCapabilities as Capability, ConnectionSettingsOffers};
 use opamp_client::{Client, ConnectionFailure, Outcome, PrivateKey, ServerSettings, describe_error};
+use prost::Message as _;
 use tokio::time::Instant;
 
 pub use self::credentials::Credentials;
 use self::credentials::OfferError;
 use crate::{host::Host, release::Release};
+
+/// Maximum size of an offer in bytes. The supervisor stores it, and keeps copies in memory.
+const OFFER_LIMIT: usize = 1 << 20;
 
 /// How many connections in a row must fail before other settings get a turn.
 const FAILURES_TO_FALL_BACK: u32 = 3;
@@ -100,6 +104,9 @@ impl<'a> Connection<'a> {
     }
 
     fn begin_trial(&mut self, offer: &mut ConnectionSettingsOffers) -> Result<(), OfferError> {
+        if offer.encoded_len() > OFFER_LIMIT {
+            return Err(OfferError::TooLarge);
+        }
         self.credentials.add_keys(offer)?;
         let Some(opamp) = offer.opamp.take() else {
             self.finish_opamp(Outcome::Applied);

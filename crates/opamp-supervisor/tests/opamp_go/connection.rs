@@ -315,3 +315,15 @@ fn common_name(request: &[u8]) -> String {
         other => panic!("the common name is {other:?}"),
     }
 }
+
+#[test]
+fn settings_of_more_than_one_mebibyte_are_refused() {
+    let server = Server::start(Scheme::Wss);
+    let machine = Machine::new(&server);
+    let _supervisor = machine.connect(&server);
+    let endpoint = format!("{}?{}", server.endpoint(), "a".repeat(1 << 20));
+
+    let error = server.offer(&offers::connection(&endpoint, None)).unwrap_err();
+
+    assert_contains(&error, "more than 1048576 bytes");
+}
