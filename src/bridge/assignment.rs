@@ -229,8 +229,8 @@ impl AgentAssignment {
         self.invalidate();
     }
 
-    /// Treats the agent like a new member of a stopped rollout.
-    pub fn deny_stopped_update(&mut self) {
+    /// Gives the agent the current revision, if the update must reach no further agent.
+    pub fn treat_as_new_member(&mut self) {
         self.lacks_update = true;
         self.invalidate();
     }

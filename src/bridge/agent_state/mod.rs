@@ -284,7 +284,7 @@ impl AgentState {
     }
 
     /// Returns the agent's former attributes, if they keep it in the fleet whose update it tries.
-    pub fn former_attributes(
+    pub fn attributes_that_keep_fleet(
         &self,
         input: &AssignmentInput<'_>,
         fleets: &FleetSnapshot,
@@ -297,18 +297,16 @@ impl AgentState {
 
     /// Returns whether the agent's last message may entitle it to parts of its revision that it has never had. An agent
     /// is assigned the update of its step even if that changes nothing for it, so the assignment does not tell.
-    pub fn may_need_new_parts(&self) -> bool {
+    pub fn may_get_more_of_update(&self) -> bool {
         let Some(before) = self.latest_facts() else { return false };
         let record = self.session.record();
-        let is_newly_accepted =
-            |kind: OfferKind| kind.is_accepted_with(record.capabilities) && !kind.is_accepted_with(before.capabilities);
-        if OfferKind::ALL.into_iter().any(is_newly_accepted) {
+        if OfferKind::ALL.iter().any(|kind| kind.is_newly_accepted(before.capabilities, record.capabilities)) {
             return true;
         }
-        // With a hash, the files themselves are compared; see `known_configs`.
-        let has_lost_hash = before.config_reason() == Some(AgentReason::Applied)
-            && record.offers[OfferKind::RemoteConfig].report.as_ref().is_none_or(|report| report.hash.is_empty());
-        has_lost_hash && record.description.as_ref().is_some_and(|attributes| *attributes != before.attributes)
+        // If the replica knows its files, it compares those; see `known_configs`.
+        let has_lost_files = before.config_reason() == Some(AgentReason::Applied)
+            && known_configs(&self.session, Some(before)).is_empty();
+        has_lost_files && record.description.as_ref().is_some_and(|attributes| *attributes != before.attributes)
     }
 
     /// Returns whether the agent has no object yet and its client has many agents. The objects of other clients are

@@ -154,3 +154,30 @@ async fn agent_that_returns_from_a_restart_with_other_attributes_stays_in_the_ro
     assert_eq!(canary.report_os("other").await, None);
     assert_eq!(canary.fleet(), "edge");
 }
+
+#[tokio::test(start_paused = true)]
+async fn rollback_reaches_such_an_agent_even_if_it_was_unhealthy_before() {
+    let mut canary = Canary::of(edge("good", "good", Threshold::All, 1)).await;
+    canary.socket.send_one(&canary.agent.unhealthy("the backend is down"));
+    assert_eq!(canary.publish(rolling_out()).await.as_deref(), Some("update"));
+    canary.report_os("other").await;
+    assert_eq!(canary.publish(edge("good", "update", Threshold::NONE, 3)).await.as_deref(), Some("good"));
+    assert_eq!(canary.fleet(), "edge");
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_polls_stays_in_its_fleet_at_a_replica_that_has_not_sent_the_update() {
+    let [sender, other] = [(); 2].map(|()| Replica::alone(with_catch_all(edge("good", "good", Threshold::All, 1))));
+    let mut agent = Agent::new();
+    let good = offered(&other.poll(&agent.report())).unwrap();
+    other.poll(&agent.about(&good, State::Applied, ""));
+    for replica in [&sender, &other] {
+        replica.publish(with_catch_all(rolling_out()));
+        replica.settled().await;
+    }
+    let update = offered(&sender.poll(&agent.report_of(&good, State::Applied))).unwrap();
+
+    agent.attributes.insert("os.type".into(), "other".into());
+    assert_eq!(text(&other.poll(&agent.report_of(&update, State::Applied))), None);
+    assert_eq!(other.facts(agent.uid).unwrap().fleet.as_deref(), Some("edge"));
+}

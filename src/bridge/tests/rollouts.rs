@@ -459,3 +459,38 @@ async fn stopped_update_does_not_reach_an_agent_that_restarts_without_its_hash_a
     messages.extend(socket.due());
     assert_eq!(messages.iter().filter_map(text).collect::<Vec<_>>(), ["current"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn stopped_update_does_not_reach_an_agent_that_accepts_a_further_section_of_its_settings() {
+    let mut fleets = rolling(2, 2, Threshold::All);
+    let spec = serde_json::from_value(json!({"opamp": {"endpoint": "wss://bad"}})).unwrap();
+    let update = fleet("telemetry", "edge").connecting("current", to_revision_settings("edge", &spec).unwrap());
+    let Offering::Revisions(revisions) = &mut fleets[0].offering else { panic!("revisions") };
+    revisions.update = update.revisions().next().cloned();
+    let replica = Replica::alone(fleets.clone());
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    agent.capabilities |= Capability::ReportsOwnMetrics as u64;
+    let files = agent.join(&socket).unwrap();
+    replica.publish(stopped(fleets));
+    replica.settled().await;
+
+    agent.capabilities |= Capability::AcceptsOpAmpConnectionSettings as u64;
+    let mut messages = vec![socket.send_one(&agent.report_of(&files, State::Applied))];
+    replica.settled().await;
+    messages.extend(socket.due());
+    assert!(messages.iter().all(|message| message.connection_settings.is_none()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_restarts_without_its_hash_keeps_a_stopped_update_whose_files_stay_the_same() {
+    let replica = Replica::alone(rolling(2, 2, Threshold::All));
+    let (socket, mut agent) = (replica.open(), Agent::new());
+    agent.join(&socket).unwrap();
+    replica.publish(stopped(rolling(2, 2, Threshold::All)));
+    socket.close();
+    replica.settled().await;
+
+    let mut agent = Agent::of(agent.uid);
+    agent.attributes.insert("process.pid".into(), "2".into());
+    assert_eq!(text(&replica.open().send_one(&agent.report())).as_deref(), Some("update"));
+}

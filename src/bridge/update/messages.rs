@@ -76,8 +76,8 @@ impl AgentUpdate<'_> {
         if processed.has_new_attributes {
             self.state.assignment.invalidate();
         }
-        if self.state.may_need_new_parts() {
-            self.state.assignment.deny_stopped_update();
+        if self.state.may_get_more_of_update() {
+            self.state.assignment.treat_as_new_member();
         }
         processed
     }
@@ -137,7 +137,7 @@ impl AgentUpdate<'_> {
             && !self.needs_push
             && self.state.status.is_ours()
             && !self.state.admission.awaits_pending_object()
-            // Nothing else announces the end of its trial.
+            // No timer ends the stay in a former fleet, so heartbeats must check it.
             && self.state.assignment.former_attributes().is_none()
     }
 

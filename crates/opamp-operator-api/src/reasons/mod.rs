@@ -95,8 +95,8 @@ readiness_reasons! {
         Completed is Ready => "",
         /// No agent has run the revision that the spec asks for, because the
         /// fleet has no member that could. New members get the last revision
-        /// that has run, and then the steps begin. If none has run, they get
-        /// this one at once.
+        /// that has run, and then the steps begin. If none has run, or you
+        /// have promoted this one, they get it at once.
         Untried is Ready => "",
         /// The rollout is completed, but more connected members refuse the
         /// revision than `spec.rollout.maxFailures` allows. Or no member has

@@ -17,7 +17,7 @@ use opamp_operator_api::{
 
 use super::offers::remote_config::LoadedRevision;
 use crate::{
-    agent_facts::AgentFacts,
+    agent_facts::{AgentFacts, SelectedBy},
     revisions::{
         credentials::Credentials,
         revision::SecretContent,
@@ -27,6 +27,7 @@ use crate::{
         history::good_revision,
         offered_revision::GoodRevision,
         order::{AgentOrder, Bucket, Threshold},
+        progress::OfferProgress,
     },
 };
 
@@ -414,21 +415,28 @@ impl FleetEntry {
         self.attempt_of(&revision.hash).filter(|attempt| attempt.rollout_epoch <= revision.rollout_epoch)
     }
 
-    /// Returns whether an agent was sent an update that has not been completed, or is on its way back from one.
-    pub(super) fn is_on_trial(&self, agent: &AgentFacts, now: Timestamp) -> bool {
+    /// Returns whether an agent may run an update that has not been completed, or is on its way back from one.
+    pub(super) fn may_run_update(&self, agent: &AgentFacts, now: Timestamp) -> bool {
         let Some(revision) = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == self.uid) else {
             return false;
         };
         // There is nothing to return to, and a new machine often corrects its attributes.
         let Some(good) = &self.last_good else { return false };
-        let is_update = *revision.hash != good.hash
-            && (self.attempt_of(&revision.hash).is_some() || self.is_rollback(&revision.hash, &good.hash));
-        if is_update && !agent.awaits_delivery() {
+        let is_rolled_out = *revision.hash != good.hash && self.attempt_of(&revision.hash).is_some();
+        let is_reverted = self.is_rollback(&revision.hash, &good.hash);
+        // Another replica may have sent it to an agent that polls.
+        let may_have_it = !agent.awaits_delivery() || agent.polls();
+        if (is_rolled_out || is_reverted) && may_have_it {
             return true;
         }
         // An agent that never recovers must not stay for ever.
-        revision.baseline == HealthBaseline::Recovering
-            && now.duration_since(revision.since).unsigned_abs() < good.recovery_period
+        if now.duration_since(revision.since).unsigned_abs() >= good.recovery_period {
+            return false;
+        }
+        // The baseline does not show the way back of an agent that was unhealthy before.
+        let is_returning =
+            agent.selected_by == SelectedBy::FormerAttributes && agent.progress != OfferProgress::Applied;
+        is_returning || revision.baseline == HealthBaseline::Recovering
     }
 
     /// Returns whether a change between the revisions with these short hashes leads to an older revision.

@@ -180,7 +180,8 @@ impl Step<'_> {
             let has_connected = self.affected.iter().any(|member| member.agent.is_connected());
             return Gate::Wait(if has_connected { FleetReason::RollingOut } else { FleetReason::WaitingForAgents });
         }
-        if results.counts.succeeded == 0 && self.would_seem_proven() {
+        // Only a user who asks for all agents at once gets here without a success.
+        if results.counts.succeeded == 0 && self.would_be_proven_by_unaffected() {
             return Gate::Wait(FleetReason::Untried);
         }
         if self.is_manual() && !self.is_continued {
@@ -196,10 +197,11 @@ impl Step<'_> {
         self.next_step().map_or(Gate::Wait(FleetReason::WaitingForAgents), Gate::Pass)
     }
 
-    /// Returns whether a promoted update would replace the last good revision without a trial. Once it is the current
-    /// revision, nothing shows any more that it has changed nothing for the members that run it.
-    fn would_seem_proven(&self) -> bool {
-        let has_unaffected = !self.affected.is_empty() && self.affected.len() < self.inputs.members.len();
+    /// Returns whether members that the update does not affect would make it the last good revision. After the rollout,
+    /// the leader no longer knows whom it has affected.
+    fn would_be_proven_by_unaffected(&self) -> bool {
+        let admitted = self.inputs.members.iter().filter(|member| !member.is_pending).count();
+        let has_unaffected = !self.affected.is_empty() && self.affected.len() < admitted;
         has_unaffected && history::current_outcome(&self.rollout.status) == Some(RevisionOutcome::Completed)
     }
 

@@ -45,6 +45,12 @@ impl OfferKind {
         self.rules().accepted_with.iter().any(|capability| capabilities.has(*capability))
     }
 
+    /// Returns whether an agent has gained a capability with which it accepts this kind, or a further part of it.
+    #[must_use]
+    pub fn is_newly_accepted(self, before: CapabilitySet, now: CapabilitySet) -> bool {
+        self.rules().accepted_with.iter().any(|capability| now.has(*capability) && !before.has(*capability))
+    }
+
     pub(crate) fn rules(self) -> &'static OfferRules {
         match self {
             Self::RemoteConfig => &remote_config::RULES,

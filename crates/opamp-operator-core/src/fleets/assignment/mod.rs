@@ -280,7 +280,7 @@ impl FleetSnapshot {
         };
         let Some(fleet) = fleet_of(Some(former)) else { return false };
         let would_leave = fleet_of(None).is_none_or(|other| other.uid != fleet.uid);
-        would_leave && fleet.is_on_trial(agent, now)
+        would_leave && fleet.may_run_update(agent, now)
     }
 
     /// Returns the revision whose files [`Self::assign`] needs for an agent.

@@ -221,6 +221,17 @@ fn promoted_revision_is_completed_when_an_affected_member_runs_it() {
 }
 
 #[test]
+fn member_that_waits_for_approval_does_not_hold_a_promotion() {
+    let mut fleet = ScriptedFleet::with(3, &json!({}));
+    fleet.unaffected.insert(2);
+    fleet.agent(2).is_pending = true;
+    fleet.set_connected(0..2, False);
+    fleet.edit("second").run(70);
+    fleet.command(Promote).run(10);
+    assert_eq!(fleet.status().current_revision.as_deref(), Some("second"));
+}
+
+#[test]
 fn first_step_prefers_the_agent_that_gets_most_of_the_update() {
     for number in [3, 11] {
         let mut fleet = ScriptedFleet::twenty();
