@@ -30,7 +30,7 @@ use serde_json::json;
 
 use super::{
     fleets::{FleetBuilder as _, with_file},
-    harness::{Agent, Replica, Socket, advance, fleet, offered, text},
+    harness::{Agent, Replica, Socket, advance, asks_for_all, fleet, offered, text},
 };
 
 const TOKEN: &str = "canary-5c1e0b77";
@@ -361,4 +361,20 @@ async fn agent_that_was_sent_its_packages_keeps_the_update_when_the_rollout_stop
     replica.publish(fleets);
     replica.settled().await;
     assert_eq!(text(&installer.report(&offer, "", State::Installed)).as_deref(), Some("2"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_announces_packages_in_an_ordinary_message_is_asked_for_its_report() {
+    let replica = Replica::alone(edge(&["1"]));
+    let mut installer = Installer::new(&replica);
+    // Its reports lack the health that it promises, so an earlier request for a full report is still open.
+    let health = Capability::ReportsHealth as u64;
+    let with_packages = installer.agent.capabilities | health;
+    installer.agent.capabilities = Agent::new().capabilities | health;
+    installer.agent.join(&installer.socket);
+    replica.settled().await;
+
+    installer.agent.capabilities = with_packages;
+    assert!(asks_for_all(&installer.socket.send_one(&installer.agent.heartbeat())));
+    assert!(installer.socket.send_one(&installer.agent.report()).packages_available.is_some());
 }

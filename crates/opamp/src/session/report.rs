@@ -36,6 +36,7 @@ impl Session {
         now: Now,
         effects: &mut Effects,
     ) -> bool {
+        let could_report_packages = self.record.capabilities.has(Capability::ReportsPackageStatuses);
         // Zero means that the agent omitted its capabilities (AMB-08).
         let capabilities = CapabilitySet::from_bits(message.capabilities);
         if message.capabilities != 0 && set(&mut self.record.capabilities, capabilities, Changed::Details, effects) {
@@ -51,6 +52,9 @@ impl Session {
         self.follow_age_of_effective_config(&message, effects);
         self.apply_offer_statuses(&mut message, now, effects);
         self.update_full_state_request(&mut message, order, now);
+        if order == SequenceOrder::Next && !could_report_packages {
+            self.request_missing_packages();
+        }
         self.apply_components(message.available_components.as_ref(), effects);
         let attributes = message.agent_description.as_ref().map(reports::attributes);
         let has_new_attributes =
@@ -79,6 +83,13 @@ impl Session {
             set(&mut record.custom_capabilities, names.collect(), Changed::Details, effects);
         }
         has_new_attributes
+    }
+
+    /// Packages are offered only after a report about them, and the message with the new capability need not have one.
+    fn request_missing_packages(&mut self) {
+        if self.record.capabilities.has(Capability::ReportsPackageStatuses) && self.record.details.packages.is_none() {
+            self.full_state_request.renew();
+        }
     }
 
     /// Call it before the message changes the record.

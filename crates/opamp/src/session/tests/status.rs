@@ -239,7 +239,9 @@ fn report_replaces_only_the_parts_it_contains() {
 fn changed_capabilities_apply_at_once_and_zero_means_unchanged() {
     // A2S-04, A2S-05, AMB-08, INT-05
     let mut harness = SessionHarness::known(socket(1));
-    for (number, sent_bits, kept) in [(2, 0, CAPABLE), (3, u64::MAX, u64::MAX), (4, 0, u64::MAX), (5, 2, 2)] {
+    // ReportsPackageStatuses would cause a request for a full report.
+    let most = !0x10;
+    for (number, sent_bits, kept) in [(2, 0, CAPABLE), (3, most, most), (4, 0, most), (5, 2, 2)] {
         let reply = harness.receive(socket(1), say(number).capable(sent_bits));
         assert_eq!(harness.session.record().capabilities.bits(), kept, "{sent_bits:#x}");
         assert_eq!(reply.capabilities != 0, sent_bits != 0, "AMB-05: sent again after a change");
