@@ -50,7 +50,7 @@ pub struct AgentAssignment {
     is_rendering: bool,
     /// Whether the agent is known not to have all that a stopped update has for it. Reset by the next revision.
     lacks_update: bool,
-    /// The agent's former attributes, while they keep it in its fleet.
+    /// The agent's former attributes, while they keep it in its fleet or its step.
     former_attributes: Option<Box<Attributes>>,
     /// The contact that the replica had when it chose the assignment.
     contact: Contact,
@@ -129,7 +129,7 @@ impl AgentAssignment {
         };
     }
 
-    /// Returns the agent's former attributes, while they keep it in its fleet.
+    /// Returns the agent's former attributes, while they keep it in its fleet or its step.
     pub fn former_attributes(&self) -> Option<&Attributes> {
         self.former_attributes.as_deref()
     }

@@ -283,8 +283,8 @@ impl AgentState {
         self.facts.as_deref().or_else(|| Some(&claimed?.facts))
     }
 
-    /// Returns the agent's former attributes, if they keep it in the fleet whose update it tries.
-    pub fn attributes_that_keep_fleet(
+    /// Returns the agent's former attributes, if they keep it in the rollout whose update it tries.
+    pub fn attributes_that_keep_place(
         &self,
         input: &AssignmentInput<'_>,
         fleets: &FleetSnapshot,
@@ -292,7 +292,7 @@ impl AgentState {
     ) -> Option<Attributes> {
         let facts = self.latest_facts()?;
         let former = self.assignment.former_attributes().unwrap_or(&facts.attributes);
-        fleets.keeps_in_fleet(input, former, facts, now).then(|| former.clone())
+        fleets.keeps_place(input, former, facts, now).then(|| former.clone())
     }
 
     /// Returns whether the agent's last message may entitle it to parts of its revision that it has never had. An agent

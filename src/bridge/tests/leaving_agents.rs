@@ -110,20 +110,51 @@ async fn rollback_and_revert_reach_an_agent_that_the_update_has_taken_out_of_its
 }
 
 #[tokio::test(start_paused = true)]
-async fn agent_whose_attributes_do_not_return_leaves_after_the_rollback() {
-    // Heartbeats come every 30 s, and the deadline is 120 s.
-    for (state, heartbeats) in [(State::Applied, 1), (State::Applying, 4)] {
-        let mut canary = Canary::of(rolling_out()).await;
-        canary.report_os("other").await;
-        canary.publish(edge("good", "update", Threshold::NONE, 3)).await;
-        canary.socket.send_one(&canary.agent.about(&canary.files, state, ""));
-        for _ in 0..heartbeats {
-            assert_eq!(canary.fleet(), "edge", "{state:?}");
-            advance(Duration::from_secs(30)).await;
-            canary.socket.send_one(&canary.agent.heartbeat());
-        }
-        assert_eq!(canary.fleet(), "catch-all", "{state:?}");
+async fn agent_whose_attributes_do_not_return_leaves_a_deadline_after_the_rollback() {
+    let mut canary = Canary::of(rolling_out()).await;
+    canary.report_os("other").await;
+    canary.publish(edge("good", "update", Threshold::NONE, 3)).await;
+    canary.socket.send_one(&canary.agent.about(&canary.files, State::Applied, ""));
+    for _ in 0..4 {
+        assert_eq!(canary.fleet(), "edge");
+        advance(PROGRESS_DEADLINE / 4).await;
+        canary.socket.send_one(&canary.agent.heartbeat());
     }
+    assert_eq!(canary.fleet(), "catch-all");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_reaches_an_agent_that_finishes_the_update_only_afterwards() {
+    let mut canary = Canary::of(edge("good", "good", Threshold::All, 1)).await;
+    canary.publish(rolling_out()).await;
+    let update = canary.files.clone();
+    // It has not answered, so it seems to be back at once.
+    canary.publish(edge("good", "update", Threshold::NONE, 3)).await;
+    canary.files = update;
+    assert_eq!(canary.report_os("other").await.as_deref(), Some("good"));
+    assert_eq!(canary.fleet(), "edge");
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_keeps_the_update_that_takes_it_out_of_the_selector_of_its_step() {
+    let mut edge = edge("good", "update", Threshold::SELECTED, 2);
+    let Offering::Revisions(Revisions { attempt: Some(attempt), .. }) = &mut edge.offering else {
+        panic!("an attempt")
+    };
+    Arc::make_mut(attempt).order.selector = Some(std::mem::take(&mut edge.selector));
+    let mut canary = Canary::of(edge).await;
+    assert_eq!(canary.report_os("other").await, None);
+    assert_eq!(canary.replica.facts(canary.agent.uid).unwrap().selected_by, SelectedBy::FormerAttributes);
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_stays_while_its_fleet_has_lost_its_status() {
+    let mut canary = Canary::of(rolling_out()).await;
+    canary.report_os("other").await;
+    for edge in [fleet("telemetry", "edge").selecting("linux"), rolling_out()] {
+        assert_eq!(canary.publish(edge).await, None);
+    }
+    assert_eq!(canary.fleet(), "edge");
 }
 
 #[tokio::test(start_paused = true)]

@@ -73,7 +73,7 @@ impl AgentUpdate<'_> {
             received: received(state.facts.as_deref(), object, &state.session, &state.assignment),
             known_configs: &known_configs(&state.session, state.facts.as_deref()),
         };
-        let former_attributes = state.attributes_that_keep_fleet(&input, &self.inputs.fleets, self.now.wall);
+        let former_attributes = state.attributes_that_keep_place(&input, &self.inputs.fleets, self.now.wall);
         state.assignment.set_former_attributes(former_attributes.as_ref());
         let input = AssignmentInput { former_attributes: former_attributes.as_ref(), ..input };
         let last_offered = object.and_then(|object| object.facts.revision.as_ref());

@@ -124,6 +124,7 @@ impl RevisionFacts {
             since,
             undisturbed_since: revision.disturbed_at.as_ref().map_or(since, |time| time.0),
             delivery: Delivery::NotNeeded,
+            previous: None,
             baseline: revision.baseline,
             download: None,
             restarts: revision.restarts,

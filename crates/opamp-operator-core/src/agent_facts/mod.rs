@@ -56,7 +56,7 @@ pub struct AgentFacts {
     /// Whether the leader has dropped the attributes, so that it cannot tell what the agent is offered.
     #[serde(skip)]
     pub lacks_attributes: bool,
-    /// Which attributes have chosen the fleet.
+    /// Which attributes have chosen the fleet and the step.
     #[serde(default, skip_serializing_if = "SelectedBy::is_reported")]
     pub selected_by: SelectedBy,
     /// Whether the agent waits for a user's approval.
@@ -99,7 +99,7 @@ pub struct AgentFacts {
     pub pod: Option<Box<str>>,
 }
 
-/// Which attributes have chosen the fleet of an agent.
+/// Which attributes have chosen the fleet and the step of an agent.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub enum SelectedBy {
     /// Those that it reports.
@@ -195,6 +195,9 @@ pub struct RevisionFacts {
     /// Whether the revision has reached the agent.
     #[serde(default, skip_serializing_if = "Delivery::is_not_needed")]
     pub delivery: Delivery,
+    /// The short hash of the revision that the agent had before in this fleet. Only its replica needs it.
+    #[serde(skip)]
+    pub previous: Option<Arc<str>>,
     /// How the agent did with the last good revision.
     #[serde(default)]
     pub baseline: HealthBaseline,

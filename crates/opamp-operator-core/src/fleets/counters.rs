@@ -15,11 +15,12 @@ use opamp_operator_api::{
 };
 
 use crate::{
-    agent_facts::{AgentFacts, ConditionFacts},
+    agent_facts::{AgentFacts, ConditionFacts, SelectedBy},
     fleets::fleet::RevisionReferences,
     rollout::{
         affected_agents::AffectedAgent,
         offer_kinds::{prerequisites, result_rules},
+        order::Threshold,
         progress::OfferProgress,
     },
 };
@@ -215,6 +216,13 @@ fn results_of(
     if *shown.hash == **offered {
         return Results::OfOfferedRevision;
     }
+    // Its former attributes have put it into the step.
+    if agent.selected_by == SelectedBy::FormerAttributes
+        && revisions.threshold != Threshold::NONE
+        && revisions.update.as_deref() == Some(&*shown.hash)
+    {
+        return Results::OfOfferedRevision;
+    }
     // It has joined the step after the rollout was stopped.
     if revisions.is_stopped() && revisions.current.as_deref() == Some(&*shown.hash) {
         return Results::OfOfferedRevision;
@@ -319,10 +327,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{
-        fixtures::{SINCE, facts, member, with},
-        rollout::order::Threshold,
-    };
+    use crate::fixtures::{SINCE, facts, member, with};
 
     /// One minute after [`SINCE`].
     const NOW: Timestamp = Timestamp::constant(1_795_953_660, 0);

@@ -11,7 +11,7 @@ use opamp_operator_api::{
     duration,
     enrollment::{Enrollment, EnrollmentMethod, IssuerReference},
     identity::{Audience, Identity},
-    rollout::{HealthBaseline, RolloutPhase},
+    rollout::RolloutPhase,
     selector::AttributeSelector,
 };
 
@@ -27,7 +27,6 @@ use crate::{
         history::good_revision,
         offered_revision::GoodRevision,
         order::{AgentOrder, Bucket, Threshold},
-        progress::OfferProgress,
     },
 };
 
@@ -420,23 +419,20 @@ impl FleetEntry {
         let Some(revision) = agent.revision.as_ref().filter(|revision| *revision.fleet_uid == self.uid) else {
             return false;
         };
-        // There is nothing to return to, and a new machine often corrects its attributes.
-        let Some(good) = &self.last_good else { return false };
-        let is_rolled_out = *revision.hash != good.hash && self.attempt_of(&revision.hash).is_some();
-        let is_reverted = self.is_rollback(&revision.hash, &good.hash);
-        // Another replica may have sent it to an agent that polls.
-        let may_have_it = !agent.awaits_delivery() || agent.polls();
-        if (is_rolled_out || is_reverted) && may_have_it {
+        let is_kept = agent.selected_by == SelectedBy::FormerAttributes;
+        // Either the status has been lost for a moment, or the fleet is new, and its machines still correct their attributes.
+        let Some(good) = &self.last_good else { return is_kept };
+        let is_update = |hash: &str| {
+            let is_rolled_out = hash != good.hash && self.attempt_of(hash).is_some();
+            let is_given_up = self.is_rollback(hash, &good.hash);
+            is_rolled_out || is_given_up
+        };
+        if is_update(&revision.hash) && (is_kept || agent.may_have_revision()) {
             return true;
         }
-        // An agent that never recovers must not stay for ever.
-        if now.duration_since(revision.since).unsigned_abs() >= good.recovery_period {
-            return false;
-        }
-        // The baseline does not show the way back of an agent that was unhealthy before.
-        let is_returning =
-            agent.selected_by == SelectedBy::FormerAttributes && agent.progress != OfferProgress::Applied;
-        is_returning || revision.baseline == HealthBaseline::Recovering
+        // Its reports do not show that it is back: it may still be installing the update.
+        let is_recent = now.duration_since(revision.since).unsigned_abs() < good.recovery_period;
+        is_recent && revision.previous.as_deref().is_some_and(is_update)
     }
 
     /// Returns whether a change between the revisions with these short hashes leads to an older revision.
@@ -444,6 +440,12 @@ impl FleetEntry {
     pub fn is_rollback(&self, from: &str, to: &str) -> bool {
         let created = |short: &str| self.history.iter().find(|(hash, _)| hash.starts_with(short)).map(|(_, at)| at);
         created(from).zip(created(to)).is_some_and(|(from, to)| to < from)
+    }
+
+    /// Returns whether the first step of the last attempt has a selector that matches these attributes.
+    pub(super) fn first_step_selects(&self, attributes: &Attributes) -> bool {
+        let Offering::Revisions(Revisions { attempt: Some(attempt), .. }) = &self.offering else { return false };
+        attempt.order.selector.as_ref().is_some_and(|selector| selector.matches(|key| attributes.get(key)))
     }
 
     /// Returns whether the fleet selects an agent with these attributes.

@@ -78,7 +78,9 @@ impl OfferedRevision {
             HealthBaseline::Healthy if *had.hash != self.hash && !self.is_good(&had.hash) => HealthBaseline::Recovering,
             baseline => baseline,
         };
-        RevisionFacts { baseline, ..self.assigned_at(now) }
+        let has_had_it = !is_same && *had.fleet_uid == self.fleet_uid && previous.may_have_revision();
+        let previous = if has_had_it { Some(had.hash) } else { had.previous };
+        RevisionFacts { previous, baseline, ..self.assigned_at(now) }
     }
 
     fn is_good(&self, hash: &str) -> bool {
@@ -108,6 +110,11 @@ impl OfferedRevision {
 }
 
 impl AgentFacts {
+    /// Returns whether the agent may have been sent its revision. Another replica can send it to an agent that polls.
+    pub(crate) fn may_have_revision(&self) -> bool {
+        !self.awaits_delivery() || self.polls()
+    }
+
     /// Returns whether the agent has a revision, but has not been sent any of it.
     #[must_use]
     pub fn awaits_delivery(&self) -> bool {
@@ -126,6 +133,7 @@ impl RevisionFacts {
             since: now,
             undisturbed_since: now,
             delivery: Delivery::NotNeeded,
+            previous: None,
             baseline: HealthBaseline::Healthy,
             download: None,
             restarts: 0,

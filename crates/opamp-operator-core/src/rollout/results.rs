@@ -21,7 +21,7 @@ use super::{
     },
 };
 use crate::{
-    agent_facts::{AgentFacts, ConditionFacts, Coverage},
+    agent_facts::{AgentFacts, ConditionFacts, Coverage, SelectedBy},
     fleets::counters::add_failure,
 };
 
@@ -59,7 +59,10 @@ impl StepResults {
         let mut results = Self { timeout: criteria.timeout, ..Self::default() };
         for member in step.affected {
             results.counts.affected += 1;
-            if threshold.includes(member.position(&order)) {
+            // Only its replica knows the attributes for which the step has chosen such an agent.
+            let is_kept =
+                member.agent.selected_by == SelectedBy::FormerAttributes && criteria.offered(&member.agent).is_some();
+            if is_kept || threshold.includes(member.position(&order)) {
                 results.add_member(member, &criteria);
             } else {
                 results.add_bystander(member, step);

@@ -69,7 +69,7 @@ pub struct AssignmentInput<'a> {
     pub client: EnrollingClient<'a>,
     /// The attributes that the agent reported last. `None` if it has not reported any.
     pub attributes: Option<&'a Attributes>,
-    /// Its former attributes, if they decide its fleet; see [`FleetSnapshot::keeps_in_fleet`].
+    /// Its former attributes, if they decide its fleet and its step; see [`FleetSnapshot::keeps_place`].
     pub former_attributes: Option<&'a Attributes>,
     /// The namespace of the agent's Agent object, if it exists.
     pub namespace: Option<&'a str>,
@@ -260,12 +260,12 @@ impl FleetSnapshot {
         Ok((elsewhere.ok_or(UnmatchedReason::NoFleetSelects)?, attributes))
     }
 
-    /// Returns whether an agent stays in the fleet of its `former` attributes, although its new ones take it out.
+    /// Returns whether an agent keeps the fleet and the step of its `former` attributes, although its new ones differ in that.
     ///
     /// An update can change the attributes, for example `service.version`. If the agent left then, it could neither
     /// prove nor fail the update, and no rollback would reach it.
     #[must_use]
-    pub fn keeps_in_fleet(
+    pub fn keeps_place(
         &self,
         input: &AssignmentInput<'_>,
         former: &Attributes,
@@ -275,12 +275,12 @@ impl FleetSnapshot {
         if input.attributes == Some(former) {
             return false;
         }
-        let fleet_of = |former_attributes| {
-            self.select(&AssignmentInput { former_attributes, ..*input }).ok().map(|(fleet, _)| fleet)
-        };
-        let Some(fleet) = fleet_of(Some(former)) else { return false };
-        let would_leave = fleet_of(None).is_none_or(|other| other.uid != fleet.uid);
-        would_leave && fleet.may_run_update(agent, now)
+        let select = |former_attributes| self.select(&AssignmentInput { former_attributes, ..*input }).ok();
+        let Some((fleet, _)) = select(Some(former)) else { return false };
+        let has_same_place = select(None).is_some_and(|(other, attributes)| {
+            other.uid == fleet.uid && fleet.first_step_selects(attributes) == fleet.first_step_selects(former)
+        });
+        !has_same_place && fleet.may_run_update(agent, now)
     }
 
     /// Returns the revision whose files [`Self::assign`] needs for an agent.
@@ -376,6 +376,7 @@ impl FleetSnapshot {
         attributes: &Attributes,
     ) -> Result<Choice<'r>, NoOffer> {
         let choose = |revision| Ok(Choice { revision, only_if_config_is: None });
+        let attributes = input.former_attributes.unwrap_or(attributes);
         let chosen = revisions.for_agent(&input.uid, |key| attributes.get(key), |it| it.hash().short());
         let chosen = chosen.ok_or(NoOffer::NoRevision)?;
         let is_cut_off = self.contact == Contact::CutOff;

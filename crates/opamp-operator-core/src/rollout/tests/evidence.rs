@@ -17,7 +17,10 @@ use opamp_operator_api::{
 use serde_json::json;
 
 use super::fleet::{ScriptedFleet, refused};
-use crate::{agent_facts::Delivery, rollout::progress::OfferProgress};
+use crate::{
+    agent_facts::{Delivery, SelectedBy},
+    rollout::progress::OfferProgress,
+};
 
 fn outcome(fleet: &ScriptedFleet) -> RevisionOutcome {
     fleet.status().revisions[0].outcome
@@ -239,4 +242,19 @@ fn first_step_prefers_the_agent_that_gets_most_of_the_update() {
         fleet.edit("second").run(10);
         assert_eq!(fleet.having("second"), [number]);
     }
+}
+
+#[test]
+fn agent_counts_in_a_step_that_has_selected_its_former_attributes() {
+    let steps = json!([{"selector": {"matchAttributes": {"ring": "0"}}, "soak": "30s"}, {"agents": "100%"}]);
+    let mut fleet = ScriptedFleet::with(5, &json!({"steps": steps}));
+    fleet.edit("second").run(10);
+    let attributes = fleet.agents[1].attributes.clone();
+    let canary = fleet.agent(0);
+    canary.attributes = attributes;
+    canary.selected_by = SelectedBy::FormerAttributes;
+
+    fleet.members.clone_from(&fleet.agents);
+    fleet.reconcile();
+    assert_eq!((fleet.rollout().agents.given, fleet.status().agents.as_ref().unwrap().up_to_date), (1, 5));
 }
