@@ -420,7 +420,8 @@ impl FleetEntry {
             return false;
         };
         let is_kept = agent.selected_by == SelectedBy::FormerAttributes;
-        // Either the status has been lost for a moment, or the fleet is new, and its machines still correct their attributes.
+        // A new fleet keeps nobody, because new machines often correct their attributes. An agent that is kept already
+        // stays, because its fleet has only lost its status for a moment.
         let Some(good) = &self.last_good else { return is_kept };
         let is_update = |hash: &str| {
             let is_rolled_out = hash != good.hash && self.attempt_of(hash).is_some();

@@ -260,7 +260,7 @@ impl FleetSnapshot {
         Ok((elsewhere.ok_or(UnmatchedReason::NoFleetSelects)?, attributes))
     }
 
-    /// Returns whether an agent keeps the fleet and the step of its `former` attributes, although its new ones differ in that.
+    /// Returns whether an agent keeps the fleet and the step of its `former` attributes. Its new ones would move it.
     ///
     /// An update can change the attributes, for example `service.version`. If the agent left then, it could neither
     /// prove nor fail the update, and no rollback would reach it.
