@@ -10,6 +10,9 @@
 //!
 //! A share shrinks when others grow. It must not shrink to what its owner already holds, or the owner's agents could not
 //! send another message. So each grant comes with a margin, which others cannot take either.
+//!
+//! A client can exceed its share with what cannot be refused ([`Reservation::record`]). That does not shrink the shares
+//! of others, or the client could lock them out. So all reservations together can exceed the budget by this much.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -58,23 +61,19 @@ struct Ledger {
 struct Holding {
     /// The reservations of a client, or the claims of a namespace's clients.
     held: usize,
-    /// The share never falls below this: what is held and its margin, as far as the share has covered them.
-    guaranteed: usize,
+    /// What is held and its margin, as far as the share has covered them. Others cannot take it, so the share never
+    /// falls below it.
+    claim: usize,
 }
 
 impl Holding {
     fn new(held: usize, share: usize) -> Self {
-        Self { held, guaranteed: held.saturating_add(held / 100 * MARGIN_PERCENT).min(share) }
-    }
-
-    /// Returns what others cannot take.
-    fn claim(self) -> usize {
-        self.held.max(self.guaranteed)
+        Self { held, claim: held.saturating_add(held / 100 * MARGIN_PERCENT).min(share) }
     }
 
     /// Returns the share, if others claim `by_others` of `total`.
     fn share(self, total: usize, by_others: usize, percent: usize) -> usize {
-        (total.saturating_sub(by_others) / 100 * percent).max(self.guaranteed)
+        (total.saturating_sub(by_others) / 100 * percent).max(self.claim)
     }
 }
 
@@ -98,8 +97,8 @@ impl Ledger {
 
     fn shares(&self, key: ShareKey) -> Shares {
         let (client, namespace) = (self.holding(key.client), self.holding(key.namespace));
-        let namespace_share = namespace.share(self.limit, self.claimed - namespace.claim(), NAMESPACE_PERCENT);
-        let client_share = client.share(namespace_share, namespace.held - client.claim(), CLIENT_PERCENT_IN_TRANSIT);
+        let namespace_share = namespace.share(self.limit, self.claimed - namespace.claim, NAMESPACE_PERCENT);
+        let client_share = client.share(namespace_share, namespace.held - client.claim, CLIENT_PERCENT_IN_TRANSIT);
         Shares { namespace: namespace_share, client: client_share }
     }
 
@@ -114,10 +113,10 @@ impl Ledger {
         let shares = self.shares(key);
         let (old_client, old_namespace) = (self.holding(key.client), self.holding(key.namespace));
         let client = Holding::new(old_client.held - previous + next, shares.client);
-        let namespace = Holding::new(old_namespace.held - old_client.claim() + client.claim(), shares.namespace);
+        let namespace = Holding::new(old_namespace.held - old_client.claim + client.claim, shares.namespace);
         self.set_holding(key.client, client);
         self.set_holding(key.namespace, namespace);
-        self.claimed = self.claimed - old_namespace.claim() + namespace.claim();
+        self.claimed = self.claimed - old_namespace.claim + namespace.claim;
         self.used = self.used - previous + next;
     }
 }
@@ -400,6 +399,18 @@ mod tests {
     }
 
     #[test]
+    fn client_above_its_share_takes_nothing_from_others() {
+        let budget = MemoryBudget::new(LIMIT);
+        let token = account(&budget, "shop", "token");
+        let _sessions = take_all(&token);
+        let mut objects = token.empty();
+        objects.record(LIMIT);
+        // The share of the first client is 97 % of 85 %. Its namespace has a margin up to the whole 85 %.
+        assert_eq!(account(&budget, "shop", "other token").room(), (850_000 - 824_500) / 100 * 95);
+        assert_eq!(account(&budget, "bank", "token").room(), (LIMIT - 850_000) / 100 * 85 / 100 * 95);
+    }
+
+    #[test]
     fn client_above_its_share_can_shrink_but_not_grow() {
         let budget = MemoryBudget::new(LIMIT);
         let mut reservation = account(&budget, "shop", "token").empty();
@@ -432,6 +443,25 @@ mod tests {
             }
             drop(reservations);
             prop_assert!(budget.0.lock().holdings.is_empty());
+        }
+
+        #[test]
+        fn tenant_leaves_room_for_the_next_one_whatever_is_recorded(
+            changes in prop::collection::vec((0_usize..6, 0..2 * LIMIT, any::<bool>()), 0..200),
+        ) {
+            let budget = MemoryBudget::new(LIMIT);
+            let of = |number: usize| account(&budget, "shop", &(number % 3).to_string()).empty();
+            let mut reservations: Vec<_> = (0..6).map(of).collect();
+            for (index, bytes, is_recorded) in changes {
+                if is_recorded {
+                    reservations[index].record(bytes);
+                } else {
+                    let _ = reservations[index].resize_in_transit(bytes);
+                }
+                prop_assert!(account(&budget, "bank", "token").room() >= (LIMIT - 850_000) * 80 / 100);
+            }
+            drop(reservations);
+            prop_assert_eq!(budget.0.lock().claimed, 0);
         }
     }
 }
