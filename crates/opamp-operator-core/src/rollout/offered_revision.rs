@@ -1,6 +1,6 @@
 //! The revision that a replica offers to one agent, and what has happened to the agent since, which verdicts read.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use jiff::{SignedDuration, Timestamp};
 use opamp_operator_api::{
@@ -78,9 +78,16 @@ impl OfferedRevision {
             HealthBaseline::Healthy if *had.hash != self.hash && !self.is_good(&had.hash) => HealthBaseline::Recovering,
             baseline => baseline,
         };
-        let has_had_it = !is_same && *had.fleet_uid == self.fleet_uid && previous.may_have_revision();
-        let previous = if has_had_it { Some(had.hash) } else { had.previous };
-        RevisionFacts { previous, baseline, ..self.assigned_at(now) }
+        RevisionFacts { previous: self.revision_before(previous), baseline, ..self.assigned_at(now) }
+    }
+
+    /// Returns the last other revision that an agent may have had in this fleet, before it is offered this one.
+    fn revision_before(&self, agent: &AgentFacts) -> Option<Arc<str>> {
+        let had = agent.revision.as_ref().filter(|had| *had.fleet_uid == self.fleet_uid)?;
+        if *had.hash == self.hash || !agent.may_have_revision() {
+            return had.previous.clone();
+        }
+        Some(Arc::clone(&had.hash))
     }
 
     fn is_good(&self, hash: &str) -> bool {
@@ -216,4 +223,28 @@ fn is_updating(agent: &AgentFacts) -> bool {
 
 fn prerequisite_states(agent: &AgentFacts) -> impl Iterator<Item = Option<ConditionStatus>> {
     prerequisites().map(|(kind, _)| agent.prerequisites[kind].map(AgentReason::verdict))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{facts, member};
+
+    #[test]
+    fn previous_revision_is_the_last_other_one_that_the_agent_may_have_had_in_this_fleet() {
+        let now = Timestamp::UNIX_EPOCH;
+        for (case, delivery, (hash, fleet_uid), expected) in [
+            ("another revision", Delivery::Sent, ("third", "edge"), Some("second")),
+            ("the revision was never sent", Delivery::Awaited, ("third", "edge"), Some("first")),
+            ("another attempt", Delivery::Sent, ("second", "edge"), Some("first")),
+            ("another fleet", Delivery::Sent, ("third", "core"), None),
+        ] {
+            let assigned = RevisionFacts::assigned("second", "edge", 1, now);
+            let revision = Some(RevisionFacts { previous: Some("first".into()), delivery, ..assigned });
+            let agent = AgentFacts { revision, ..(*facts([member(1)])[0]).clone() };
+            let (hash, fleet_uid) = (hash.into(), fleet_uid.into());
+            let offered = OfferedRevision { hash, fleet_uid, rollout_epoch: 2, attempt: 2, last_good: None };
+            assert_eq!(offered.follow(Some(&agent), &agent, now).previous.as_deref(), expected, "{case}");
+        }
+    }
 }
