@@ -40,8 +40,8 @@ fn run_command(scenario: &Scenario, message: &str) {
     scenario.cluster.kubectl(&command.split(' ').collect::<Vec<_>>(), "");
 }
 
-async fn offers(swarms: &[Swarm]) -> usize {
-    join_all(swarms.iter().map(Swarm::summary)).await.iter().map(|summary| summary.offers).sum()
+async fn changes(swarms: &[Swarm]) -> usize {
+    join_all(swarms.iter().map(Swarm::summary)).await.iter().map(|summary| summary.changes).sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,15 +109,15 @@ async fn change_that_fails_on_half_of_2000_agents_reaches_only_the_first_step() 
     let stopped = reported.elapsed();
     // An agent that has refused the change runs the previous revision even before it is offered again.
     wait_for("all agents of the step are offered the previous revision", MINUTE, async || {
-        let count = offers(&swarms).await;
-        if count >= 2_000 + 2 * 80 { Ok(()) } else { Err(format!("{count} offers")) }
+        let count = changes(&swarms).await;
+        if count >= 2_000 + 2 * 80 { Ok(()) } else { Err(format!("{count} changes")) }
     })
     .await;
     join_all(swarms.iter().map(|swarm| swarm.all(Reached::running("good"), MINUTE))).await;
     scenario.fleet_counts("edge", &[("upToDate", 2_000)], MINUTE).await;
     let (restored, writes) = (reported.elapsed(), decisions_until_rollback(&scenario, &before).await);
     println!("2,000 agents: stopped after {stopped:.2?}, restored after {restored:.1?}, {writes} writes of the fleet");
-    assert_eq!(offers(&swarms).await, 2_000 + 2 * 80, "80 agents got the change, and then the previous revision");
+    assert_eq!(changes(&swarms).await, 2_000 + 2 * 80, "80 agents got the change, and then the previous revision");
     assert!(stopped < Duration::from_secs(2) && restored < MINUTE && writes <= 3);
 }
 
@@ -169,8 +169,8 @@ async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_e
     join_all(swarms.iter().map(|swarm| swarm.all(Reached::running("first"), TIMEOUT))).await;
     join_all(names.iter().map(|name| scenario.fleet_counts(name, &[("upToDate", 100)], TIMEOUT))).await;
     // An agent of the step gets the update, and then the previous revision. A quick rollback spares some of them.
-    let before_second = offers(&swarms).await;
-    assert!((20 * (100 + 2)..=20 * (100 + 2 * 60)).contains(&before_second), "{before_second} offers");
+    let before_second = changes(&swarms).await;
+    assert!((20 * (100 + 2)..=20 * (100 + 2 * 60)).contains(&before_second), "{before_second} changes");
 
     offer(&scenario, "version: second");
     reason(&scenario, "RollingOut").await;
@@ -179,7 +179,7 @@ async fn twenty_rollouts_have_the_same_result_although_the_leader_is_killed_at_e
     }
     reason(&scenario, "Completed").await;
     join_all(swarms.iter().map(|swarm| swarm.all(Reached::running("second"), MINUTE))).await;
-    assert_eq!(offers(&swarms).await, before_second + 20 * 100);
+    assert_eq!(changes(&swarms).await, before_second + 20 * 100);
 }
 
 /// Kills the leader as soon as a fleet is at this step, and starts the replica again.

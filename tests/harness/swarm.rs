@@ -127,6 +127,8 @@ pub struct Summary {
     pub error_responses: usize,
     /// Configurations offered.
     pub offers: usize,
+    /// The offers that do not repeat the one before. The server repeats an offer that has crossed a report.
+    pub changes: usize,
     /// Agents that were given another instance uid.
     pub new_uids: usize,
     /// Agents by the hash that they last applied.

@@ -51,6 +51,7 @@ type seen struct {
 	failures    int // of connecting
 	errors      int // error responses
 	offers      int
+	changes     int    // offers with another hash than the one before
 	offered     string // hash of the last offer
 	applied     string // hash
 	failed      string // hash
@@ -373,7 +374,13 @@ func (a *agent) received(ctx context.Context, message *types.MessageData) {
 func (a *agent) offered(ctx context.Context, config *protobufs.AgentRemoteConfig) {
 	hash := hex.EncodeToString(config.GetConfigHash())
 	text := configText(config.GetConfig())
-	a.note(func(s *seen) { s.offers++; s.offered = hash })
+	a.note(func(s *seen) {
+		s.offers++
+		if s.offered != hash {
+			s.changes++
+		}
+		s.offered = hash
+	})
 	a.reports.event(a, "offered", fields{"hash": hash, "size": len(text)})
 	behaviour := a.options.behaviour
 	answer := func() { a.apply(config, text) }
