@@ -284,7 +284,7 @@ fn credentials_that_did_not_fit_are_loaded_once_there_is_room() {
     store.apply(&None, Event::Apply(guard(fleet(1, &json!(null)))));
     store.apply_credentials(&None, Event::Apply(credentials_of("edge", 1, "one")));
     store.take_changes();
-    let mut others = budget.account(ShareKey::default()).empty();
+    let mut others = credentials_account(&budget, &ObjectKey::new("telemetry", "others")).empty();
     others.record(1 << 20);
     store.apply_credentials(&None, Event::Apply(credentials_of("edge", 2, "two")));
     assert!(!store.retry_credentials());
