@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    mem,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -64,7 +65,7 @@ struct Part {
     agents: BTreeMap<InstanceUid, Arc<AgentFacts>>,
     /// The agents from before the current listing that it has not repeated yet. `None` after the listing.
     unlisted: Option<HashSet<InstanceUid>>,
-    /// The agents whose attributes did not fit into the memory, and their price in bytes. Connected ones are unknown,
+    /// The agents whose attributes did not fit into the memory, and their size in bytes. Connected ones are unknown,
     /// because nobody can tell what the fleet offers to them.
     without_attributes: BTreeMap<InstanceUid, usize>,
     /// The agents whose previous replica has reported them only after this one. That happens when the leader changes.
@@ -208,8 +209,7 @@ impl ReplicaParts {
             received.share_texts(&mut self.interner);
             let account = self.payments.budget.account(share_key(received));
             if !received.may_keep_attributes(|| account.room()) {
-                part.without_attributes.insert(uid, received.attributes_price());
-                received.attributes = Attributes::default();
+                part.without_attributes.insert(uid, mem::take(&mut received.attributes).memory_bytes());
             }
             received.lacks_attributes = part.without_attributes.contains_key(&uid);
             if received.lacks_attributes && received.is_connected() {
@@ -458,7 +458,7 @@ impl Payments {
 }
 
 fn price(facts: &AgentFacts) -> usize {
-    facts.memory_bytes() + facts.attributes_price()
+    facts.memory_bytes() + facts.attributes.memory_bytes()
 }
 
 fn share_key(facts: &AgentFacts) -> ShareKey {

@@ -462,15 +462,6 @@ fn agent_whose_attributes_do_not_fit_is_unknown_until_they_do() {
 }
 
 #[test]
-fn large_attributes_of_other_replicas_fill_at_most_half_of_a_share() {
-    let mut leader = Leader::listed();
-    leader.report("a", (1..=100).map(|number| large(leader.agent(number))).collect::<Vec<_>>());
-    let kept = leader.agents().iter().filter(|agent| !agent.lacks_attributes).count();
-    // The share is 95 % of 85 % of 1 MiB, or 827 KiB. The texts of each agent have 32 KiB.
-    assert!((10..=827 / 2 / 32).contains(&kept), "{kept}");
-}
-
-#[test]
 fn time_in_which_a_replica_did_not_run_is_no_soak() {
     let mut leader = Leader::new();
     let stalls = Stalls::default();

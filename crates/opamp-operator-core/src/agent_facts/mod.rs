@@ -31,9 +31,6 @@ pub use self::{
 };
 use crate::{agent_summary::Interner, rollout::progress::OfferProgress};
 
-/// The operator keeps attributes up to this size even beyond the share of their client.
-const USUAL_ATTRIBUTES_BYTES: usize = 3 << 10;
-
 /// The state of one agent. Replicas of different versions exchange it as JSON, so a new field needs a default.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct AgentFacts {
@@ -381,18 +378,11 @@ impl AgentFacts {
         FIXED_BYTES + texts.into_iter().flatten().map(|text| BYTES_PER_TEXT + text.len()).sum::<usize>()
     }
 
-    /// Returns the bytes that a client pays for the attributes. What exceeds the usual size counts twice: the allocator
-    /// rounds large texts up, and keeps memory in which they were decoded. Attributes of 32 KiB need about 48 KiB.
-    #[must_use]
-    pub fn attributes_price(&self) -> usize {
-        let bytes = self.attributes.memory_bytes();
-        bytes + bytes.saturating_sub(USUAL_ATTRIBUTES_BYTES)
-    }
-
     /// Returns whether the attributes are of the usual size, or fit into `room` bytes. The operator cannot refuse the
     /// facts of an agent that another replica has accepted, but they must not use up the memory of all other clients.
     pub fn may_keep_attributes(&self, room: impl FnOnce() -> usize) -> bool {
-        let price = self.attributes_price();
-        price <= USUAL_ATTRIBUTES_BYTES || price <= room()
+        const USUAL_BYTES: usize = 3 << 10;
+        let bytes = self.attributes.memory_bytes();
+        bytes <= USUAL_BYTES || bytes <= room()
     }
 }

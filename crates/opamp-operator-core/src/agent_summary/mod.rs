@@ -210,7 +210,7 @@ impl AgentSummary {
     pub fn memory_bytes(&self) -> usize {
         const FIXED_BYTES: usize = 1_000;
         let failure = self.failed.as_ref().map_or(0, |failed| failed.error.len());
-        FIXED_BYTES + failure + self.facts.memory_bytes() + self.facts.attributes_price()
+        FIXED_BYTES + failure + self.facts.memory_bytes() + self.facts.attributes.memory_bytes()
     }
 
     /// Returns the claim epoch of the last claim, or 0 before the first.
