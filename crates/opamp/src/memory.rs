@@ -13,8 +13,13 @@
 //!
 //! A client can exceed its share with what cannot be refused ([`Reservation::record`]). That does not shrink the shares
 //! of others, or the client could lock them out. So all reservations together can exceed the budget by this much.
+//! [`MemoryBudget::shortages`] names those who must not cause more of it.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    hash::Hash,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -35,6 +40,25 @@ const CLIENT_PERCENT_IN_TRANSIT: usize = 97;
 /// The margin of a client or a namespace, as a percentage of what it holds.
 const MARGIN_PERCENT: usize = 5;
 
+/// A client is full when it can grow by less than this part of what it holds. That is less than its margin allows.
+const FULL_DIVISOR: usize = 50;
+
+/// A client is exhausted when its messages in transit can have less than this part of what it holds.
+const EXHAUSTED_DIVISOR: usize = 200;
+
+/// A namespace is full when a new client cannot get this many bytes: a connection and a session with large reports.
+const NEW_CLIENT_BYTES: usize = 128 << 10;
+
+/// Who lacks memory, by the digests in [`ShareKey`].
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Shortages {
+    /// The clients and namespaces whose new connections and sessions are refused, or will be soon. A namespace stands
+    /// for all its clients, so this set stays small.
+    pub full: BTreeSet<u64>,
+    /// The clients whose messages and offers are refused, too.
+    pub exhausted: BTreeSet<u64>,
+}
+
 /// Error returned when memory is not granted. The text is for users, and names nothing of other tenants.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("its share of the operator's memory is used up; use less, or raise the memory limit of the operator")]
@@ -44,15 +68,16 @@ pub struct OverBudget;
 #[derive(Clone, Debug)]
 pub struct MemoryBudget(Arc<Mutex<Ledger>>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Ledger {
     limit: usize,
     /// The bytes of all reservations.
     used: usize,
     /// The claims of all namespaces.
     claimed: usize,
-    /// The holding of each client and of each namespace, by its digest in [`ShareKey`].
-    holdings: HashMap<u64, Holding>,
+    clients: Holdings<ShareKey>,
+    /// By the digest in [`ShareKey`].
+    namespaces: Holdings<u64>,
     refusals: u64,
 }
 
@@ -83,20 +108,25 @@ struct Shares {
     client: usize,
 }
 
-impl Ledger {
-    fn holding(&self, digest: u64) -> Holding {
-        self.holdings.get(&digest).copied().unwrap_or_default()
+/// The holdings that are not empty.
+#[derive(Debug, Default)]
+struct Holdings<K>(HashMap<K, Holding>);
+
+impl<K: Copy + Eq + Hash> Holdings<K> {
+    fn get(&self, owner: K) -> Holding {
+        self.0.get(&owner).copied().unwrap_or_default()
     }
 
-    fn set_holding(&mut self, digest: u64, holding: Holding) {
+    fn set(&mut self, owner: K, holding: Holding) {
         match holding.held {
-            0 => self.holdings.remove(&digest),
-            _ => self.holdings.insert(digest, holding),
+            0 => self.0.remove(&owner),
+            _ => self.0.insert(owner, holding),
         };
     }
+}
 
-    fn shares(&self, key: ShareKey) -> Shares {
-        let (client, namespace) = (self.holding(key.client), self.holding(key.namespace));
+impl Ledger {
+    fn shares(&self, client: Holding, namespace: Holding) -> Shares {
         let namespace_share = namespace.share(self.limit, self.claimed - namespace.claim, NAMESPACE_PERCENT);
         let client_share = client.share(namespace_share, namespace.held - client.claim, CLIENT_PERCENT_IN_TRANSIT);
         Shares { namespace: namespace_share, client: client_share }
@@ -104,18 +134,42 @@ impl Ledger {
 
     /// Returns how many more bytes a client may take.
     fn room(&self, key: ShareKey, client_percent: usize) -> usize {
-        let ceiling = self.shares(key).client / CLIENT_PERCENT_IN_TRANSIT * client_percent;
-        ceiling.saturating_sub(self.holding(key.client).held)
+        self.room_of(self.clients.get(key), self.namespaces.get(key.namespace), client_percent)
+    }
+
+    fn room_of(&self, client: Holding, namespace: Holding, client_percent: usize) -> usize {
+        let ceiling = self.shares(client, namespace).client / CLIENT_PERCENT_IN_TRANSIT * client_percent;
+        ceiling.saturating_sub(client.held)
+    }
+
+    fn shortages(&self) -> Shortages {
+        let mut shortages = Shortages::default();
+        // Each share then has most of the other half. This saves a look at all clients.
+        if self.claimed < self.limit / 2 {
+            return shortages;
+        }
+        for (key, &client) in &self.clients.0 {
+            let namespace = self.namespaces.get(key.namespace);
+            if self.room_of(Holding::default(), namespace, CLIENT_PERCENT) < NEW_CLIENT_BYTES {
+                shortages.full.insert(key.namespace);
+            } else if self.room_of(client, namespace, CLIENT_PERCENT) < client.held / FULL_DIVISOR {
+                shortages.full.insert(key.client);
+            }
+            if self.room_of(client, namespace, CLIENT_PERCENT_IN_TRANSIT) < client.held / EXHAUSTED_DIVISOR {
+                shortages.exhausted.insert(key.client);
+            }
+        }
+        shortages
     }
 
     /// Replaces one reservation of a client with another.
     fn replace(&mut self, key: ShareKey, previous: usize, next: usize) {
-        let shares = self.shares(key);
-        let (old_client, old_namespace) = (self.holding(key.client), self.holding(key.namespace));
+        let (old_client, old_namespace) = (self.clients.get(key), self.namespaces.get(key.namespace));
+        let shares = self.shares(old_client, old_namespace);
         let client = Holding::new(old_client.held - previous + next, shares.client);
         let namespace = Holding::new(old_namespace.held - old_client.claim + client.claim, shares.namespace);
-        self.set_holding(key.client, client);
-        self.set_holding(key.namespace, namespace);
+        self.clients.set(key, client);
+        self.namespaces.set(key.namespace, namespace);
         self.claimed = self.claimed - old_namespace.claim + namespace.claim;
         self.used = self.used - previous + next;
     }
@@ -125,7 +179,7 @@ impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     #[must_use]
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Mutex::new(Ledger { limit, used: 0, claimed: 0, holdings: HashMap::new(), refusals: 0 })))
+        Self(Arc::new(Mutex::new(Ledger { limit, ..Ledger::default() })))
     }
 
     /// Creates a budget that refuses nothing, for a program that works for one user.
@@ -157,6 +211,17 @@ impl MemoryBudget {
     pub fn refusals(&self) -> u64 {
         self.0.lock().refusals
     }
+
+    /// Counts a refusal that the caller has decided on, without asking for a reservation.
+    pub fn count_refusal(&self) {
+        self.0.lock().refusals += 1;
+    }
+
+    /// Returns who lacks memory now.
+    #[must_use]
+    pub fn shortages(&self) -> Shortages {
+        self.0.lock().shortages()
+    }
 }
 
 /// The share of one client in a budget.
@@ -182,7 +247,7 @@ impl MemoryAccount {
     /// Returns the bytes of all reservations of the client.
     #[must_use]
     pub fn used(&self) -> usize {
-        self.budget.0.lock().holding(self.key.client).held
+        self.budget.0.lock().clients.get(self.key).held
     }
 
     /// Returns how many more bytes the client could keep now.
@@ -420,6 +485,30 @@ mod tests {
     }
 
     #[test]
+    fn shortages_name_a_client_before_it_is_refused() {
+        let budget = MemoryBudget::new(100 * LIMIT);
+        let token = account(&budget, "shop", "token");
+        let _neighbour = account(&budget, "bank", "token").reserve(1_000).unwrap();
+        let mut sessions = token.empty();
+        // It may keep 80.75 % of the budget, and have 82.45 % with its messages.
+        for (percent, is_full, is_exhausted) in [(79, false, false), (80, true, false), (83, true, true)] {
+            sessions.record(percent * LIMIT);
+            let named = |is_named: bool| is_named.then_some(token.key().client).into_iter().collect();
+            let expected = Shortages { full: named(is_full), exhausted: named(is_exhausted) };
+            assert_eq!(budget.shortages(), expected, "{percent} %");
+        }
+    }
+
+    #[test]
+    fn namespace_without_room_for_a_new_client_stands_for_all_its_clients() {
+        let budget = MemoryBudget::new(100 * LIMIT);
+        let reserve = |client: usize| account(&budget, "shop", &client.to_string()).reserve(50_000).ok();
+        let _sessions: Vec<_> = (0..).map_while(reserve).collect();
+        let full = [ShareKey::of("", Some("shop")).namespace].into();
+        assert_eq!(budget.shortages(), Shortages { full, exhausted: BTreeSet::new() });
+    }
+
+    #[test]
     fn buffer_keeps_its_reservation_until_the_last_slice_is_dropped() {
         let budget = MemoryBudget::new(LIMIT);
         let slice = account(&budget, "shop", "token").reserve(100).unwrap().attach(vec![0; 100]).slice(..1);
@@ -442,7 +531,8 @@ mod tests {
                 prop_assert_eq!(budget.used(), reservations.iter().map(|it| it.bytes).sum::<usize>());
             }
             drop(reservations);
-            prop_assert!(budget.0.lock().holdings.is_empty());
+            let ledger = budget.0.lock();
+            prop_assert!(ledger.clients.0.is_empty() && ledger.namespaces.0.is_empty());
         }
 
         #[test]

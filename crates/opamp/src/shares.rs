@@ -1,10 +1,8 @@
 //! Fair shares of a limited capacity: a single client cannot take all slots.
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasher as _, RandomState},
-    sync::LazyLock,
-};
+use std::collections::{BTreeSet, HashMap};
+
+use sha2::{Digest as _, Sha256};
 
 /// One client may use up to 90 % of the slots that other clients do not use.
 const CLIENT_SHARE: usize = 9;
@@ -39,12 +37,27 @@ pub struct ShareKey {
 
 impl ShareKey {
     /// Returns the key for a client with this name. A namespace is a group of clients, such as a tenant.
+    /// Each process computes the same key, so servers can tell each other about a share.
     #[must_use]
     pub fn of(client: &str, namespace: Option<&str>) -> Self {
-        // Use a random seed, because clients can choose their addresses.
-        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        Self { client: HASHER.hash_one((client, namespace)), namespace: HASHER.hash_one(("namespace", namespace)) }
+        let namespace = match namespace {
+            Some(name) => digest(b"namespace ", name),
+            None => digest(b"no namespace", ""),
+        };
+        Self { client: digest(&namespace.to_be_bytes(), client), namespace }
     }
+
+    /// Returns whether these digests name the client or its namespace.
+    #[must_use]
+    pub fn is_among(self, digests: &BTreeSet<u64>) -> bool {
+        digests.contains(&self.client) || digests.contains(&self.namespace)
+    }
+}
+
+/// The hash is cryptographic, because clients can choose their addresses, and must not get the key of another.
+fn digest(prefix: &[u8], name: &str) -> u64 {
+    let hash = Sha256::new_with_prefix(prefix).chain_update(name).finalize();
+    hash.iter().take(size_of::<u64>()).fold(0, |digest, byte| digest << 8 | u64::from(*byte))
 }
 
 /// Not derived: with two equal digests, [`FairShares`] would count each slot twice.
