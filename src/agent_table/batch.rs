@@ -1,6 +1,6 @@
 //! What a replica sends to the leader, and what the leader answers.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use jiff::Timestamp;
 use opamp_operator_core::agent_facts::AgentFacts;
@@ -23,6 +23,12 @@ pub struct Batch {
     pub backlog: Duration,
     /// Whether the replica is cut off, so that its agents do not get what the leader decides.
     pub is_cut_off: bool,
+    /// The replica's [`Shortages::full`](opamp::memory::Shortages::full).
+    #[serde(default)]
+    pub full_shares: BTreeSet<u64>,
+    /// The replica's [`Shortages::exhausted`](opamp::memory::Shortages::exhausted).
+    #[serde(default)]
+    pub exhausted_shares: BTreeSet<u64>,
     #[serde(with = "shared_facts")]
     pub changed: Vec<Arc<AgentFacts>>,
     /// Like `changed`, but without the attributes, which are those of the last batch with the agent. Otherwise a
@@ -31,6 +37,14 @@ pub struct Batch {
     pub with_same_attributes: Vec<Arc<AgentFacts>>,
     /// The instance UIDs of the agents that the replica has forgotten.
     pub removed: Vec<[u8; 16]>,
+}
+
+/// Where a batch comes from.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Sender {
+    /// The leader itself. The table shares the facts with the sessions, which have paid for them.
+    ThisReplica,
+    OtherReplica,
 }
 
 /// How far a replica has got with telling a leader of all its agents.
@@ -54,6 +68,10 @@ pub struct Receipt {
     pub moved: Vec<Arc<AgentFacts>>,
     /// The instance UIDs of agents whose attributes the leader lacks, and has memory for now.
     pub wanted: Vec<[u8; 16]>,
+    /// The leader's [`Shortages::full`](opamp::memory::Shortages::full). It cannot refuse facts, so the replicas must
+    /// refuse further agents of these shares.
+    #[serde(default)]
+    pub full_shares: BTreeSet<u64>,
 }
 
 /// Why a replica does not accept a batch. The sender must find the leader, and begin a listing.

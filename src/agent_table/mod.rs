@@ -8,6 +8,9 @@
 //! | [`sent_attributes`] | each replica | which attributes a batch can leave out |
 //! | [`stalls`] | each replica | whether the facts are old, because the process has not run |
 //! | [`parts`] | the leader | what each replica has said, and how fresh that is; no I/O |
+//! | [`doubts`] | the leader | which agents are unknown |
+//! | [`payments`] | the leader | who pays for the facts, and what is dropped if they cannot |
+//! | [`short_shares`] | the leader | who has lacked memory at a replica a moment ago |
 //! | [`snapshot`] | the leader | combines the parts with the Agent objects |
 //! | [`versions`] | the leader | which replica is right about an agent that several know |
 //!
@@ -15,9 +18,12 @@
 
 pub mod batch;
 pub mod changed_agents;
+mod doubts;
 mod parts;
+mod payments;
 pub mod reporter;
 mod sent_attributes;
+mod short_shares;
 mod snapshot;
 pub mod stalls;
 #[cfg(test)]
@@ -42,7 +48,7 @@ use tokio::time::{sleep, timeout};
 
 pub use self::snapshot::TableContent;
 use self::{
-    batch::{Batch, BatchRefusal, Receipt},
+    batch::{Batch, BatchRefusal, Receipt, Sender},
     parts::ReplicaParts,
 };
 use crate::{
@@ -120,7 +126,7 @@ impl AgentTable {
         // Each replica sends one batch at a time. It may have to wait while the leader reads the whole table.
         off_runtime(|| {
             let Ok(batch) = serde_json::from_slice(&body) else { return StatusCode::BAD_REQUEST.into_response() };
-            match table.receive(batch) {
+            match table.receive(batch, Sender::OtherReplica) {
                 Ok(receipt) => Json(receipt).into_response(),
                 Err(BatchRefusal::NotLeading) => StatusCode::MISDIRECTED_REQUEST.into_response(),
                 Err(BatchRefusal::OutOfSequence) => StatusCode::CONFLICT.into_response(),
@@ -128,9 +134,9 @@ impl AgentTable {
         })
     }
 
-    fn receive(&self, batch: Batch) -> Result<Receipt, BatchRefusal> {
+    fn receive(&self, batch: Batch, sender: Sender) -> Result<Receipt, BatchRefusal> {
         let fleets = self.fleets.load();
-        self.parts.lock().as_mut().ok_or(BatchRefusal::NotLeading)?.receive(batch, &fleets, now())
+        self.parts.lock().as_mut().ok_or(BatchRefusal::NotLeading)?.receive(batch, sender, &fleets, now())
     }
 
     /// Waits until all replicas that are alive have listed their agents, but only for a moment.

@@ -2,20 +2,14 @@
 //! an argument.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     mem,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use jiff::{SignedDuration, Timestamp};
-use opamp::{
-    InstanceUid,
-    memory::{MemoryBudget, Reservation},
-    reports::Attributes,
-    shares::ShareKey,
-    time::Now,
-};
+use opamp::{InstanceUid, memory::MemoryBudget, reports::Attributes, time::Now};
 use opamp_operator_api::reasons::AgentReason;
 use opamp_operator_core::{
     agent_facts::{AgentFacts, ConditionFacts, Coverage, News},
@@ -24,7 +18,10 @@ use opamp_operator_core::{
 };
 
 use super::{
-    batch::{Batch, BatchRefusal, Listing, Receipt},
+    batch::{Batch, BatchRefusal, Listing, Receipt, Sender},
+    doubts::{Doubts, Unheard},
+    payments::Payments,
+    short_shares::ShortShares,
     snapshot::{PartSnapshot, Snapshot},
     versions::latest,
 };
@@ -52,7 +49,9 @@ const LATE_MOVES_PER_RECEIPT: usize = 4_000;
 /// The parts of all replicas.
 pub(super) struct ReplicaParts {
     parts: BTreeMap<HolderIdentity, Part>,
-    payments: Payments,
+    budget: MemoryBudget,
+    /// The shares whose agents may have been unable to connect to some replica.
+    full_shares: ShortShares,
     interner: Interner,
     /// Grows with each change of any facts.
     generation: u64,
@@ -63,6 +62,9 @@ pub(super) struct ReplicaParts {
 /// What one replica has reported.
 struct Part {
     agents: BTreeMap<InstanceUid, Arc<AgentFacts>>,
+    payments: Payments,
+    /// The shares whose messages the replica may have refused.
+    exhausted_shares: ShortShares,
     /// The agents from before the current listing that it has not repeated yet. `None` after the listing.
     unlisted: Option<HashSet<InstanceUid>>,
     /// The agents whose attributes did not fit into the memory, and their size in bytes. Connected ones are unknown,
@@ -91,8 +93,14 @@ enum PartState {
 impl ReplicaParts {
     /// Creates a table without parts. The clients of the agents pay for it from this budget.
     pub fn new(budget: MemoryBudget) -> Self {
-        let payments = Payments { budget, reservations: HashMap::new() };
-        Self { parts: BTreeMap::new(), payments, interner: Interner::default(), generation: 0, resumed_at: None }
+        Self {
+            parts: BTreeMap::new(),
+            budget,
+            full_shares: ShortShares::default(),
+            interner: Interner::default(),
+            generation: 0,
+            resumed_at: None,
+        }
     }
 
     pub fn generation(&self) -> u64 {
@@ -100,7 +108,13 @@ impl ReplicaParts {
     }
 
     /// Adds the changes of a replica.
-    pub fn receive(&mut self, batch: Batch, fleets: &FleetSnapshot, now: Now) -> Result<Receipt, BatchRefusal> {
+    pub fn receive(
+        &mut self,
+        batch: Batch,
+        sender: Sender,
+        fleets: &FleetSnapshot,
+        now: Now,
+    ) -> Result<Receipt, BatchRefusal> {
         let Batch {
             replica,
             sequence,
@@ -108,6 +122,8 @@ impl ReplicaParts {
             created_at,
             backlog,
             is_cut_off,
+            full_shares,
+            exhausted_shares,
             changed,
             with_same_attributes,
             removed,
@@ -123,15 +139,19 @@ impl ReplicaParts {
         }
 
         // Without this part, `self.parts` has only the other replicas.
-        let mut part = self.parts.remove(&replica).unwrap_or_else(|| Part::new(now));
+        let mut part = self.parts.remove(&replica).unwrap_or_else(|| Part::new(self.payments_for(sender), now));
+        self.full_shares.record(&full_shares, now.instant);
+        part.exhausted_shares.record(&exhausted_shares, now.instant);
         let created_at = created_at.map_or(now.wall, |created_at| created_at.min(now.wall));
         let was_held_up = now.wall.duration_since(created_at).unsigned_abs() >= SILENCE_LIMIT;
         let state = if is_cut_off || was_held_up { PartState::Silent } else { PartState::Reporting };
         let mut has_changed = changed.len() + with_same_attributes.len() + removed.len() > 0 || part.state != state;
         if listing == Listing::Begins {
-            part.begin_listing(fleets);
+            part.unlisted = Some(part.agents.keys().copied().collect());
         }
-        part.enter(state, fleets);
+        if part.enter(state) || listing == Listing::Begins {
+            part.mark_unknown_agents(&self.full_shares, fleets);
+        }
         part.sequence = sequence;
         part.heard_at = now.instant;
         if state == PartState::Reporting {
@@ -141,7 +161,7 @@ impl ReplicaParts {
         part.news_until = created_at.checked_sub(backlog).unwrap_or(Timestamp::MIN);
 
         for facts in removed.iter().filter_map(|uid| part.agents.remove(&InstanceUid::from_wire(uid)?)) {
-            self.payments.refund(&facts);
+            part.payments.refund(&facts);
         }
         let mut receipt = Receipt { accepted_at: Some(now.wall), ..Receipt::default() };
         for mut facts in with_same_attributes {
@@ -157,15 +177,24 @@ impl ReplicaParts {
         if listing == Listing::Complete
             && let Some(unlisted) = part.unlisted.take()
         {
-            part.retain(&mut self.payments, |facts| !unlisted.contains(&facts.uid));
+            part.retain(|facts| !unlisted.contains(&facts.uid));
             has_changed = true;
         }
         has_changed |= !part.late_moves.is_empty();
         receipt.moved.extend(self.continue_late_moves(&mut part, fleets));
-        receipt.wanted = part.wanted_attributes(&self.payments.budget);
+        receipt.wanted = part.wanted_attributes();
+        receipt.full_shares = self.budget.shortages().full;
         self.parts.insert(replica, part);
         self.generation += u64::from(has_changed);
         Ok(receipt)
+    }
+
+    fn payments_for(&self, sender: Sender) -> Payments {
+        match sender {
+            // So a replica needs no more memory for its own agents when it becomes the leader.
+            Sender::ThisReplica => Payments::new(MemoryBudget::unlimited()),
+            Sender::OtherReplica => Payments::new(self.budget.clone()),
+        }
     }
 
     /// Records that a replica reports again after this long.
@@ -186,7 +215,7 @@ impl ReplicaParts {
         let uid = facts.uid;
         let previous = part.agents.remove(&uid);
         if let Some(previous) = &previous {
-            self.payments.refund(previous);
+            part.payments.refund(previous);
         }
         if previous.is_none() && fleets.attempt_with(&facts).is_some() {
             self.note_late_move(&facts);
@@ -197,35 +226,39 @@ impl ReplicaParts {
         if joined.is_some() && joined < facts.joined {
             Arc::make_mut(&mut facts).joined = joined;
         }
-        if part.state == PartState::Silent {
-            mark_unknown(&mut facts, fleets);
-        }
         let earlier = earlier.filter(|earlier| fleets.attempt_with(earlier).is_some());
         if let Some(earlier) = &earlier {
             Arc::make_mut(&mut facts).continue_from(earlier);
         }
-        // The facts of this replica's own agents are shared with its bridge, which has accepted their size.
+        // The facts of this replica's own agents are shared with its bridge, and a change would copy them.
         if let Some(received) = Arc::get_mut(&mut facts) {
             received.share_texts(&mut self.interner);
-            let account = self.payments.budget.account(share_key(received));
-            if !received.may_keep_attributes(|| account.room()) {
-                part.without_attributes.insert(uid, mem::take(&mut received.attributes).memory_bytes());
-            }
-            received.lacks_attributes = part.without_attributes.contains_key(&uid);
-            if received.lacks_attributes && received.is_connected() {
-                received.is_unknown = true;
-            }
+            self.fit_into_share(part, received, previous.as_deref());
             // Each plan compares the attributes with those that it has rendered. Shared ones are equal at a glance.
             if let Some(previous) = previous.filter(|previous| previous.attributes == received.attributes) {
                 received.attributes = previous.attributes.clone();
             }
         }
-        self.payments.charge(&facts);
-        part.agents.insert(uid, facts);
         if let Some(unlisted) = &mut part.unlisted {
             unlisted.remove(&uid);
         }
+        part.doubts(&self.full_shares, fleets).mark(&mut facts);
+        part.payments.charge(&facts);
+        part.agents.insert(uid, facts);
         earlier
+    }
+
+    /// Drops what the agent's client cannot pay for.
+    fn fit_into_share(&self, part: &mut Part, facts: &mut AgentFacts, previous: Option<&AgentFacts>) {
+        let was_dropped = part.without_attributes.contains_key(&facts.uid);
+        if !was_dropped && !part.payments.covers_attributes(facts, previous) {
+            part.without_attributes.insert(facts.uid, mem::take(&mut facts.attributes).memory_bytes());
+            self.budget.count_refusal();
+        }
+        facts.lacks_attributes = part.without_attributes.contains_key(&facts.uid);
+        if !part.payments.account(facts).has_room_in_transit() {
+            facts.shorten_errors();
+        }
     }
 
     /// Marks the later sessions of an agent at other replicas that have begun without the results of this one.
@@ -273,6 +306,8 @@ impl ReplicaParts {
     /// Finds the replicas that are silent or gone, and returns how far the news reaches. `replicas` is `None` until
     /// the Leases are listed.
     pub fn review(&mut self, replicas: Option<&[KnownReplica]>, fleets: &FleetSnapshot, now: Now) -> News {
+        let was_any_share_full = !self.full_shares.is_empty();
+        self.full_shares.expire(now.instant);
         for (holder, part) in &mut self.parts {
             let silence = now.instant.saturating_duration_since(part.heard_at);
             let may_run = replicas.is_none_or(|replicas| replicas.iter().any(|replica| replica.holder == *holder));
@@ -282,9 +317,16 @@ impl ReplicaParts {
                 PartState::Reporting | PartState::Silent | PartState::Gone => PartState::Gone,
             };
             let agents = part.agents.len();
-            let has_changed = part.enter(state, fleets);
-            if state == PartState::Gone && silence >= RETENTION {
-                part.retain(&mut self.payments, |facts| fleets.rollout_needs(facts));
+            let was_any_share_short = was_any_share_full || !part.exhausted_shares.is_empty();
+            part.exhausted_shares.expire(now.instant);
+            let mut has_changed = part.enter(state);
+            if has_changed || was_any_share_short {
+                has_changed |= part.mark_unknown_agents(&self.full_shares, fleets);
+            }
+            if state == PartState::Gone {
+                // Their memory must not keep the same agents from returning.
+                let is_retained = |facts: &AgentFacts| silence < RETENTION && !self.full_shares.contains(facts.share);
+                part.retain(|facts| is_retained(facts) || fleets.rollout_needs(facts));
             }
             self.generation += u64::from(has_changed || part.agents.len() != agents);
         }
@@ -315,7 +357,7 @@ impl ReplicaParts {
     /// Returns whether a replica that reports has a session with this agent.
     pub fn is_connected(&self, uid: InstanceUid) -> bool {
         let mut versions = self.parts.values().filter_map(|part| part.agents.get(&uid));
-        versions.any(|facts| facts.is_connected() && !facts.is_unknown)
+        versions.any(|facts| facts.is_connected() && !facts.is_unknown())
     }
 
     /// Returns whether a replica has reported everything since this time, but nothing about this agent.
@@ -329,7 +371,7 @@ impl ReplicaParts {
         let gone = self.parts.iter().filter(|(_, part)| part.state == PartState::Gone);
         for holder in gone.map(|(holder, _)| holder.clone()).collect::<Vec<_>>() {
             let Some(mut part) = self.parts.remove(&holder) else { continue };
-            part.retain(&mut self.payments, |facts| {
+            part.retain(|facts| {
                 let mut elsewhere = self.parts.values().filter_map(|other| other.agents.get(&facts.uid));
                 !elsewhere.any(|other| other.is_connected() && other.namespace == facts.namespace)
             });
@@ -349,9 +391,11 @@ impl ReplicaParts {
 }
 
 impl Part {
-    fn new(now: Now) -> Self {
+    fn new(payments: Payments, now: Now) -> Self {
         Self {
             agents: BTreeMap::new(),
+            payments,
+            exhausted_shares: ShortShares::default(),
             unlisted: None,
             without_attributes: BTreeMap::new(),
             late_moves: BTreeSet::new(),
@@ -373,94 +417,56 @@ impl Part {
     }
 
     /// Returns agents without attributes whose clients have room for them now.
-    fn wanted_attributes(&mut self, budget: &MemoryBudget) -> Vec<[u8; 16]> {
+    fn wanted_attributes(&mut self) -> Vec<[u8; 16]> {
         self.without_attributes.retain(|uid, _| self.agents.contains_key(uid));
-        let has_room =
-            |uid, bytes| self.agents.get(uid).is_some_and(|it| bytes <= budget.account(share_key(it)).room());
+        let has_room = |uid, bytes| self.agents.get(uid).is_some_and(|it| bytes <= self.payments.account(it).room());
         let wanted = self.without_attributes.iter().filter(|(uid, bytes)| has_room(*uid, **bytes));
         wanted.take(WANTED_PER_RECEIPT).map(|(uid, _)| *uid.as_bytes()).collect()
     }
 
-    /// Makes the agents unknown until the replica repeats them.
-    fn begin_listing(&mut self, fleets: &FleetSnapshot) {
-        self.unlisted = Some(self.agents.keys().copied().collect());
-        self.agents.values_mut().for_each(|facts| mark_unknown(facts, fleets));
-    }
-
-    /// Changes the state, and what follows from it for the agents. Returns whether the state is new.
-    fn enter(&mut self, state: PartState, fleets: &FleetSnapshot) -> bool {
+    /// Changes the state. Returns whether it is new.
+    fn enter(&mut self, state: PartState) -> bool {
         if state == self.state {
             return false;
         }
         self.state = state;
-        let left = ConditionFacts::next(None, AgentReason::ConnectionClosed, self.news_until);
-        for (uid, facts) in &mut self.agents {
-            let is_listed = self.unlisted.as_ref().is_none_or(|unlisted| !unlisted.contains(uid));
-            let needs_attributes = facts.lacks_attributes && facts.is_connected();
-            match state {
-                PartState::Reporting if facts.is_unknown && is_listed && !needs_attributes => {
-                    Arc::make_mut(facts).is_unknown = false;
-                }
-                PartState::Reporting => {}
-                PartState::Silent => mark_unknown(facts, fleets),
-                PartState::Gone => {
-                    let facts = Arc::make_mut(facts);
-                    facts.is_unknown = false;
-                    if facts.is_connected() {
-                        facts.connected = Some(left);
-                    }
-                }
+        if state == PartState::Gone {
+            let left = ConditionFacts::next(None, AgentReason::ConnectionClosed, self.news_until);
+            for facts in self.agents.values_mut().filter(|facts| facts.is_connected()) {
+                Arc::make_mut(facts).connected = Some(left);
             }
         }
         true
     }
 
-    fn retain(&mut self, payments: &mut Payments, is_needed: impl Fn(&AgentFacts) -> bool) {
+    fn doubts<'a>(&'a self, full_shares: &'a ShortShares, fleets: &'a FleetSnapshot) -> Doubts<'a> {
+        let unheard = match (self.state, &self.unlisted) {
+            (PartState::Silent, _) => Unheard::All,
+            (PartState::Reporting, Some(unlisted)) => Unheard::These(unlisted),
+            (PartState::Reporting, None) | (PartState::Gone, _) => Unheard::Nobody,
+        };
+        Doubts { unheard, full_shares, exhausted_shares: &self.exhausted_shares, fleets }
+    }
+
+    /// Decides again which agents are unknown. Returns whether that has changed.
+    fn mark_unknown_agents(&mut self, full_shares: &ShortShares, fleets: &FleetSnapshot) -> bool {
+        let mut agents = mem::take(&mut self.agents);
+        let doubts = self.doubts(full_shares, fleets);
+        let mut has_changed = false;
+        for facts in agents.values_mut() {
+            has_changed |= doubts.mark(facts);
+        }
+        self.agents = agents;
+        has_changed
+    }
+
+    fn retain(&mut self, is_needed: impl Fn(&AgentFacts) -> bool) {
         self.agents.retain(|_, facts| {
             let is_kept = is_needed(facts);
             if !is_kept {
-                payments.refund(facts);
+                self.payments.refund(facts);
             }
             is_kept
         });
     }
-}
-
-/// Marks an agent of which news is expected. One that has left during a rollout may have returned, and must not fail.
-fn mark_unknown(facts: &mut Arc<AgentFacts>, fleets: &FleetSnapshot) {
-    if facts.is_connected() || fleets.rollout_needs(facts) {
-        Arc::make_mut(facts).is_unknown = true;
-    }
-}
-
-/// What each client pays for its agents in the table. The leader cannot refuse facts, because they may contain a
-/// failure. A client whose agents use up its share gets no new sessions at the leader.
-struct Payments {
-    budget: MemoryBudget,
-    reservations: HashMap<ShareKey, Reservation>,
-}
-
-impl Payments {
-    fn charge(&mut self, facts: &AgentFacts) {
-        let key = share_key(facts);
-        let reservation = self.reservations.entry(key).or_insert_with(|| self.budget.account(key).empty());
-        reservation.record(reservation.bytes() + price(facts));
-    }
-
-    fn refund(&mut self, facts: &AgentFacts) {
-        let key = share_key(facts);
-        let Some(reservation) = self.reservations.get_mut(&key) else { return };
-        reservation.record(reservation.bytes().saturating_sub(price(facts)));
-        if reservation.bytes() == 0 {
-            self.reservations.remove(&key);
-        }
-    }
-}
-
-fn price(facts: &AgentFacts) -> usize {
-    facts.memory_bytes() + facts.attributes.memory_bytes()
-}
-
-fn share_key(facts: &AgentFacts) -> ShareKey {
-    ShareKey::of(facts.client_key.as_deref().unwrap_or_default(), Some(&facts.namespace))
 }

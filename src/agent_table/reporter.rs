@@ -1,7 +1,7 @@
 //! Sends the facts of this replica's agents to the leader, and notices when the replica is cut off.
 
 use std::{
-    collections::HashSet,
+    collections::{BTreeSet, HashSet},
     net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
@@ -27,7 +27,7 @@ use tokio::{
 
 use super::{
     AgentTable, ROUTE,
-    batch::{Batch, Listing, Receipt},
+    batch::{Batch, Listing, Receipt, Sender},
     changed_agents::{Change, ChangedAgents, Priority},
     sent_attributes::SentAttributes,
     stalls::Stalls,
@@ -61,6 +61,9 @@ pub trait LocalFacts: Send + Sync + 'static {
 
     /// Adds what the previous replica of an agent knew. The leader has already done so with its copy.
     fn continue_from(&self, earlier: &AgentFacts);
+
+    /// Takes the shares that are full at the leader. It must hear of no further agent of theirs.
+    fn set_full_at_leader(&self, shares: BTreeSet<u64>);
 }
 
 /// The replica that accepts the batches of this one.
@@ -144,7 +147,7 @@ impl Reporter {
 
     async fn send(&self, leader: &Leader, batch: Batch, limit: Duration) -> Result<Receipt, SendError> {
         let Leader::Other(_, address) = leader else {
-            return off_runtime(|| self.table.receive(batch)).map_err(|_| SendError::Refused);
+            return off_runtime(|| self.table.receive(batch, Sender::ThisReplica)).map_err(|_| SendError::Refused);
         };
         let answer = timeout(limit, self.post(*address, &batch)).await.context("it does not answer");
         answer.flatten().map_err(SendError::Unreachable)?.ok_or(SendError::Refused)
@@ -223,6 +226,7 @@ impl Reporting<'_> {
                     if listing == Listing::Complete {
                         self.reporter.reported_until.send_replace(complete_until);
                     }
+                    local.set_full_at_leader(receipt.full_shares);
                     receipt.moved.iter().for_each(|earlier| local.continue_from(earlier));
                     for uid in receipt.wanted.iter().filter_map(|uid| InstanceUid::from_wire(uid)) {
                         self.sent.forget(uid);
@@ -308,6 +312,7 @@ impl Reporting<'_> {
     fn empty_batch(&mut self, listing: Listing) -> Batch {
         self.sequence += 1;
         let since_receipt = now().instant.saturating_duration_since(*self.confirmed_at.lock());
+        let shortages = self.reporter.table.budget.shortages();
         Batch {
             replica: self.reporter.holder.clone(),
             sequence: self.sequence,
@@ -315,6 +320,8 @@ impl Reporting<'_> {
             created_at: self.accepted_at.and_then(|accepted_at| accepted_at.checked_add(since_receipt).ok()),
             backlog: self.reporter.stalls.unread_for(now()),
             is_cut_off: self.reporter.table.fleets.contact() == Contact::CutOff,
+            full_shares: shortages.full,
+            exhausted_shares: shortages.exhausted,
             changed: Vec::new(),
             with_same_attributes: Vec::new(),
             removed: Vec::new(),

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use opamp::InstanceUid;
 use opamp_operator_api::{ObjectKey, reasons::AgentReason};
 use opamp_operator_core::{
-    agent_facts::{AgentFacts, ConditionFacts},
+    agent_facts::{AgentFacts, ConditionFacts, Doubt},
     agent_summary::AgentSummary,
 };
 
@@ -100,7 +100,7 @@ impl Snapshot {
         let Some(connection) = &object.connection else { return facts };
         let writer = self.0.iter().find(|part| part.holder.is(&connection.replica, &connection.incarnation));
         match writer.and_then(|part| part.complete_until) {
-            None => Arc::make_mut(&mut facts).is_unknown = true,
+            None => Arc::make_mut(&mut facts).doubt = Some(Doubt::NoNews),
             // The object has returned with an older state of etcd.
             Some(until) if connection.since < until && facts.fleet.is_some() => {
                 Arc::make_mut(&mut facts).connected =

@@ -1,13 +1,16 @@
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use jiff::Timestamp;
-use opamp::{InstanceUid, memory::MemoryBudget, time::Now};
+use opamp::{InstanceUid, memory::MemoryBudget, shares::ShareKey, time::Now};
 use opamp_operator_api::{ObjectKey, reasons::AgentReason, remote_config::TemplateMode, rollout::HealthBaseline};
 use opamp_operator_core::{
-    agent_facts::{AgentFacts, ConditionFacts, Coverage, Delivery, News, RevisionFacts, SelectedBy, SessionFacts},
+    agent_facts::{
+        AgentFacts, ConditionFacts, Coverage, Delivery, Doubt, News, RevisionFacts, SelectedBy, SessionFacts,
+    },
     agent_summary::AgentSummary,
     fixtures::{facts, fleet, member, revision, summaries, with},
     fleets::{
@@ -20,7 +23,7 @@ use opamp_operator_core::{
 use serde_json::{Value, json};
 
 use super::{
-    batch::{Batch, BatchRefusal, Listing, Receipt},
+    batch::{Batch, BatchRefusal, Listing, Receipt, Sender},
     changed_agents::{Change, ChangedAgents, Priority},
     parts::ReplicaParts,
     sent_attributes::SentAttributes,
@@ -99,6 +102,8 @@ impl Leader {
             created_at: Some(self.now.wall),
             backlog: Duration::ZERO,
             is_cut_off: false,
+            full_shares: BTreeSet::new(),
+            exhausted_shares: BTreeSet::new(),
             changed,
             with_same_attributes: Vec::new(),
             removed: Vec::new(),
@@ -106,7 +111,8 @@ impl Leader {
     }
 
     fn receive(&mut self, batch: Batch) -> Result<Receipt, BatchRefusal> {
-        self.parts.receive(batch, &self.fleets, self.now)
+        let sender = if batch.replica == holder("leader") { Sender::ThisReplica } else { Sender::OtherReplica };
+        self.parts.receive(batch, sender, &self.fleets, self.now)
     }
 
     fn send(
@@ -121,6 +127,13 @@ impl Leader {
 
     fn report(&mut self, replica: &str, changed: impl IntoIterator<Item = AgentFacts>) -> Receipt {
         self.send(replica, Listing::Complete, changed).unwrap()
+    }
+
+    /// Lets both replicas report that nothing has changed, after this time.
+    fn idle(&mut self, seconds: u64) -> &mut Self {
+        self.wait(seconds).report("a", []);
+        self.report("b", []);
+        self
     }
 
     fn wait(&mut self, seconds: u64) -> &mut Self {
@@ -142,7 +155,7 @@ impl Leader {
     }
 
     fn states(&mut self) -> Vec<&'static str> {
-        let state = |agent: &Arc<AgentFacts>| match (agent.is_unknown, agent.is_connected()) {
+        let state = |agent: &Arc<AgentFacts>| match (agent.is_unknown(), agent.is_connected()) {
             (true, _) => "unknown",
             (false, true) => "connected",
             (false, false) => "disconnected",
@@ -375,6 +388,91 @@ fn clients_pay_for_the_table_until_their_agents_are_removed() {
     let batch = Batch { removed, ..leader.batch("a", Listing::Complete, []) };
     leader.receive(batch).unwrap();
     assert_eq!((leader.agents().len(), leader.budget.used()), (0, 0));
+}
+
+#[test]
+fn leader_pays_nothing_more_for_its_own_agents() {
+    let mut leader = Leader::listed();
+    let agents: Vec<_> = (0..100).map(|number| large(leader.agent(number))).collect();
+    leader.send("leader", Listing::Begins, agents).unwrap();
+    assert_eq!(leader.states(), ["connected"; 100]);
+    assert_eq!(leader.budget.used(), 0);
+}
+
+#[test]
+fn receipts_name_a_share_for_as_long_as_it_is_full() {
+    let mut leader = Leader::listed();
+    let agents: Vec<_> = (0..100).map(|number| large(leader.agent(number))).collect();
+    let (share, removed) = (agents[0].share, agents.iter().map(|agent| *agent.uid.as_bytes()).collect());
+    assert!(share.is_among(&leader.report("a", agents).full_shares));
+    assert!(share.is_among(&leader.report("b", []).full_shares));
+    let batch = Batch { removed, ..leader.batch("a", Listing::Complete, []) };
+    assert_eq!(leader.receive(batch).unwrap().full_shares, BTreeSet::new());
+}
+
+#[test]
+fn agents_that_grow_after_their_share_is_full_add_little() {
+    let mut leader = Leader::listed();
+    let agents: Vec<_> = (0..700).map(|number| leader.agent(number)).collect();
+    let grow = |mut agent: AgentFacts| {
+        agent.attributes.identifying = [("key".into(), "v".repeat(2_000))].into_iter().collect();
+        AgentFacts { health_error: Some("e".repeat(500).into()), ..agent }
+    };
+    leader.report("a", agents.clone());
+    leader.report("a", agents.into_iter().map(grow));
+    // In full, they would have twice the budget.
+    assert!(leader.budget.used() < leader.budget.limit(), "{}", leader.budget.used());
+}
+
+#[test]
+fn agent_that_a_replica_may_have_refused_is_unknown_until_it_has_had_time_to_return() {
+    let mut leader = Leader::listed();
+    let left = |agent| leader.ended(agent, AgentReason::ConnectionClosed);
+    let agents = [left(leader.updated_agent(1)), left(leader.agent(2)), leader.updated_agent(3)];
+    let full_shares = [agents[0].share.namespace].into();
+    leader.report("a", agents);
+    let batch = Batch { full_shares, ..leader.batch("b", Listing::Complete, []) };
+    leader.receive(batch).unwrap();
+    assert_eq!(leader.idle(89).states(), ["unknown", "disconnected", "connected"]);
+    assert_eq!(leader.agents()[0].doubt, Some(Doubt::NoMemory));
+    let generation = leader.parts.generation();
+    assert_eq!(leader.idle(1).states(), ["disconnected", "disconnected", "connected"]);
+    assert!(leader.parts.generation() > generation);
+}
+
+#[test]
+fn agents_whose_messages_a_replica_may_have_refused_are_unknown() {
+    let mut leader = Leader::listed();
+    let of_other_client = AgentFacts { share: ShareKey::of("other", Some("telemetry")), ..leader.agent(2) };
+    let exhausted_shares = [leader.agent(1).share.client].into();
+    leader.report("a", [leader.agent(1), of_other_client]);
+    leader.report("b", [leader.agent(3)]);
+    let batch = Batch { exhausted_shares, ..leader.batch("a", Listing::Complete, []) };
+    leader.receive(batch).unwrap();
+    assert_eq!(leader.states(), ["unknown", "connected", "connected"]);
+    assert_eq!(leader.idle(90).states(), ["connected"; 3]);
+}
+
+#[test]
+fn agent_whose_offer_does_not_fit_cannot_fail_by_a_deadline() {
+    let mut leader = Leader::listed();
+    let config_applied = Some(ConditionFacts::next(None, AgentReason::OfferOverBudget, START));
+    leader.report("a", [AgentFacts { config_applied, ..leader.updated_agent(1) }]);
+    assert_eq!(leader.states(), ["unknown"]);
+    leader.report("a", [leader.updated_agent(1)]);
+    assert_eq!(leader.states(), ["connected"]);
+}
+
+#[test]
+fn agents_of_a_stopped_replica_make_room_in_a_full_share_unless_a_rollout_needs_them() {
+    let mut leader = Leader::listed();
+    let full_shares = [leader.agent(1).share.client].into();
+    leader.report("a", [leader.agent(1), leader.updated_agent(2)]);
+    leader.replicas = vec!["b"];
+    assert_eq!(leader.wait(4).agents().len(), 2);
+    let batch = Batch { full_shares, ..leader.batch("b", Listing::Complete, []) };
+    leader.receive(batch).unwrap();
+    assert_eq!(leader.states(), ["unknown"]);
 }
 
 #[test]

@@ -173,10 +173,12 @@ impl Bridge {
         }
     }
 
-    /// Drops the states of agents that disconnected long ago. Does so sooner when the registry is nearly full.
+    /// Drops the states of agents that disconnected long ago. Does so sooner when the registry is nearly full, or
+    /// their share of the memory is.
     pub(super) async fn sweep(&self) {
         let is_nearly_full = self.agents.is_nearly_full();
-        let kept_for = if is_nearly_full { Duration::ZERO } else { AGENT_RETENTION };
+        let mut full_shares = self.settings.memory.shortages().full;
+        full_shares.extend(self.full_at_leader.lock().iter());
         let second_poll_timeout = if is_nearly_full { SECOND_POLL_TIMEOUT } else { SILENCE_LIMIT };
         in_batches(self.agents.uids(), |uid| {
             if self.agents.inspect(uid, AgentState::retry_offers) == Some(true) {
@@ -187,6 +189,8 @@ impl Bridge {
                 if state.has_missed_second_poll(second_poll_timeout, now) {
                     return true;
                 }
+                let is_in_the_way = is_nearly_full || state.share_key().is_among(&full_shares);
+                let kept_for = if is_in_the_way { Duration::ZERO } else { AGENT_RETENTION };
                 state.may_be_dropped(kept_for, &self.settings.owner, now)
                     && (is_nearly_full || !self.rollout_needs(state))
             });

@@ -1,8 +1,8 @@
 //! Handles the calls of the reporter, which sends the facts of this replica's agents to the leader.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use opamp::InstanceUid;
+use opamp::{InstanceUid, shares::ShareKey};
 use opamp_operator_core::agent_facts::AgentFacts;
 use opamp_server::now;
 
@@ -25,9 +25,20 @@ impl LocalFacts for Bridge {
             }
         });
     }
+
+    fn set_full_at_leader(&self, shares: BTreeSet<u64>) {
+        *self.full_at_leader.lock() = shares;
+    }
 }
 
 impl Bridge {
+    /// Returns whether a message may give the leader one more agent of this share. A session is not enough to tell,
+    /// because the leader hears of an agent only after its description.
+    pub(super) fn leader_has_room_for(&self, uid: InstanceUid, share: ShareKey) -> bool {
+        let is_full = share.is_among(&self.full_at_leader.lock());
+        !is_full || self.facts(uid).is_some()
+    }
+
     /// Drops the state of an agent if it is obsolete, and tells the leader.
     pub(super) fn drop_agent_if(&self, uid: InstanceUid, is_obsolete: impl FnOnce(&AgentState) -> bool) {
         let mut had_facts = false;

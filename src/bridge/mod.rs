@@ -58,6 +58,7 @@ mod update;
 mod tests;
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
@@ -138,6 +139,8 @@ pub struct Bridge {
     render_turns: FairQueue,
     /// Limits the warnings about clients without memory.
     memory_warning_limiter: LogLimiter<ShareKey, ()>,
+    /// The shares that were full in the leader's last receipt.
+    full_at_leader: Mutex<BTreeSet<u64>>,
     settings: BridgeSettings,
     parts: BridgeDependencies,
     agents: AgentRegistry,
@@ -168,6 +171,7 @@ impl Bridge {
             this: this.clone(),
             render_turns: FairQueue::new(Concurrency::HEAVY),
             memory_warning_limiter: LogLimiter::new(MEMORY_WARNING_INTERVAL, MAX_KINDS),
+            full_at_leader: Mutex::default(),
             agents: AgentRegistry::new(settings.max_sessions, metrics.sessions.clone()),
             connections: Connections::default(),
             deadlines: Deadlines::default(),

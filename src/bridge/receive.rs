@@ -64,7 +64,9 @@ impl Agents for Bridge {
         };
         let uid = inbound.uid;
         let client = AgentClient::of(connection);
-        if !is_short && !self.settings.memory.account(connection.share).has_room_in_transit() {
+        let fits_here = is_short || self.settings.memory.account(connection.share).has_room_in_transit();
+        if !fits_here || !self.leader_has_room_for(uid, connection.share) {
+            self.settings.memory.count_refusal();
             return self.reject_over_budget(&client, uid);
         }
         let registration = self.connections.add_agent(connection, uid);

@@ -57,7 +57,7 @@ pub(super) struct CellFailure {
 
 impl AgentCell {
     fn new(agent: Arc<AgentFacts>, state: CellState) -> Self {
-        let state = if agent.is_unknown {
+        let state = if agent.is_unknown() {
             CellState::Unknown
         } else if agent.is_connected() {
             state

@@ -233,7 +233,7 @@ async fn without_object(State(server): State<Arc<UiServer>>) -> Response {
     let end = TableLine::End { silent_replicas: news.silent_replicas };
     // All lines together can have 100 MB.
     let entries = stream::iter(agents).map(|agent| {
-        TableLine::Agent(Box::new(TableEntry { facts: AgentFacts::clone(&agent), is_unknown: agent.is_unknown }))
+        TableLine::Agent(Box::new(TableEntry { facts: AgentFacts::clone(&agent), is_unknown: agent.is_unknown() }))
     });
     let lines = entries.chain(stream::iter([end])).map(|line| serde_json::to_string(&line).map(|text| text + "\n"));
     Body::from_stream(lines).into_response()

@@ -6,7 +6,7 @@ use http_body_util::BodyExt as _;
 use kube::{CustomResourceExt as _, runtime::watcher::Event};
 use opamp_operator_api::{agent::Agent, agent_fleet::AgentFleet};
 use opamp_operator_core::{
-    agent_facts::WITHOUT_OBJECT_PATH,
+    agent_facts::{Doubt, WITHOUT_OBJECT_PATH},
     fixtures::facts,
     fleets::{
         FleetEntry, FleetSnapshot, Policy,
@@ -83,7 +83,7 @@ fn table(objects: &AgentCache) -> Arc<AgentTable> {
 #[test]
 fn agent_of_a_silent_replica_is_not_green() {
     let mut agents = facts([agent(1, NEW, "ConfigApplied True Applied")]);
-    Arc::make_mut(&mut agents[0]).is_unknown = true;
+    Arc::make_mut(&mut agents[0]).doubt = Some(Doubt::NoNews);
     let overview = Overview::new(&[Arc::new(fleet("Completed", "All"))], &agents);
     assert_eq!(overview.fleets[0].cells[0].state, CellState::Unknown);
 }

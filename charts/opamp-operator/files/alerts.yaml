@@ -37,7 +37,7 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: The leader has no news from a replica, so rollouts wait.
+      summary: The leader has no news from a replica, or the operator lacks memory, so rollouts wait.
   - alert: OpampOperatorWatchIsStale
     expr: max by (namespace, pod) (opamp_operator_watch_age_seconds{job="opamp-operator"}) > 120
     for: 5m

@@ -16,7 +16,6 @@ use opamp::{
     reports::Attributes,
     shares::ShareKey,
 };
-use opamp_operator_api::identity::Identity;
 use opamp_operator_core::agent_summary::{AgentSummary, Interner, ObservedAgent, instance_uid_from_name, summarise};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{broadcast, watch};
@@ -274,7 +273,7 @@ impl CachedAgents {
     /// Makes the agent's client pay for an object, or returns the memory. The cache cannot refuse an object, because it
     /// may contain a denial. A client whose objects use up its share gets no new sessions, and so no new objects.
     fn charge(&mut self, agent: &AgentSummary, change: isize) {
-        let key = share_key(agent);
+        let key = agent.facts.share;
         let reservation = self.reservations.entry(key).or_insert_with(|| self.budget.account(key).empty());
         let bytes = change * agent.memory_bytes().cast_signed();
         reservation.record(reservation.bytes().saturating_add_signed(bytes));
@@ -302,21 +301,11 @@ fn count_under(key: &Arc<str>, all: &mut HashMap<Arc<str>, AgentObjectCounts>, a
     }
 }
 
-/// Returns the share of the memory that pays for an object.
-fn share_key(agent: &AgentSummary) -> ShareKey {
-    let identity = agent.identity.as_deref().and_then(Identity::parse);
-    let namespace = match &identity {
-        Some(identity) => identity.namespace(),
-        None => Some(&*agent.namespace),
-    };
-    ShareKey::of(agent.facts.client_key.as_deref().unwrap_or("agents"), namespace)
-}
-
 /// Drops unusually large attributes if the agent's client has no memory left. Objects arrive after their sessions
 /// were granted, and also from other replicas, so they would otherwise use up the memory of all other clients.
 fn within_share(mut agent: AgentSummary, budget: &MemoryBudget) -> AgentSummary {
-    let account = budget.account(share_key(&agent));
-    if !agent.facts.may_keep_attributes(|| account.room()) {
+    let facts = &agent.facts;
+    if !facts.has_usual_attributes() && facts.attributes.memory_bytes() > budget.account(facts.share).room() {
         Arc::make_mut(&mut agent.facts).attributes = Attributes::default();
     }
     agent

@@ -7,6 +7,7 @@ use opamp::{
     messages::AgentCapabilities as Capability,
     offers::{OfferKind, PerKind, packages::PackageReports},
     reports::AgentRecord,
+    shares::ShareKey,
     text::shorten,
 };
 use opamp_operator_api::{
@@ -55,14 +56,16 @@ pub fn facts(view: &AgentView, context: FactsContext<'_>) -> Option<AgentFacts> 
     let settings = connection_settings(view, record, known_settings(context));
     let failed = record.offers[OfferKind::RemoteConfig].failed.as_deref();
     let connection = &view.connection;
+    let client_key = connection.identity.client_key(connection.remote_address.ip());
 
     let mut next = AgentFacts {
         uid: view.uid,
         namespace: (*view.namespace).into(),
         fleet: view.fleet().map(|fleet| (*fleet.name).into()),
-        client_key: Some(connection.identity.client_key(connection.remote_address.ip()).into()),
+        share: ShareKey::of(&client_key, connection.identity.namespace()),
+        client_key: Some(client_key.into()),
         joined: previous.map_or_else(|| Timestamp::from_second(now.as_second()).ok(), |previous| previous.joined),
-        is_unknown: false,
+        doubt: None,
         lacks_attributes: false,
         selected_by: SelectedBy::ReportedAttributes,
         is_pending: view.acceptance == Acceptance::Pending,

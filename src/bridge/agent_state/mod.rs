@@ -62,7 +62,7 @@ use crate::{
 };
 
 /// The memory of an agent that has reported nothing, in bytes: its state, and its entries in the registry, the status
-/// writer and the deadlines.
+/// writer, the deadlines and, if this replica leads, the table.
 pub const EMPTY_AGENT_BYTES: usize = 3 << 10;
 
 /// The state of one agent at this replica. Rare parts are boxed, because a replica has ten thousand of these.
@@ -491,6 +491,9 @@ pub fn known_configs(session: &Session, facts: Option<&AgentFacts>) -> Vec<Offer
 
 /// Returns whether the agent has said anything about its revision.
 pub fn has_answered(facts: &AgentFacts) -> bool {
-    let is_waiting = matches!(facts.config_reason(), Some(AgentReason::Pending | AgentReason::NoRevision));
+    let is_waiting = matches!(
+        facts.config_reason(),
+        Some(AgentReason::Pending | AgentReason::NoRevision | AgentReason::OfferOverBudget)
+    );
     !is_waiting && facts.progress != OfferProgress::Unanswered
 }

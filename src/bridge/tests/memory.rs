@@ -8,7 +8,7 @@ use opamp::{
     },
     shares::ShareKey,
 };
-use opamp_operator_core::{fixtures::fleet, fleets::FleetEntry};
+use opamp_operator_core::{agent_facts::Delivery, fixtures::fleet, fleets::FleetEntry};
 use opamp_server::AuthenticatedClient as _;
 
 use super::{
@@ -16,6 +16,7 @@ use super::{
     fleets::FleetBuilder as _,
     harness::{Agent, MEMORY, Replica, advance, offered, text},
 };
+use crate::agent_table::reporter::LocalFacts as _;
 
 /// Returns a fleet that admits the token of its namespace.
 fn of_tokens(fleet: FleetEntry) -> FleetEntry {
@@ -78,9 +79,45 @@ async fn offer_that_does_not_fit_is_named_in_the_status_and_sent_once_there_is_r
     let status = serde_json::to_string(&replica.status(agent.uid)).unwrap();
     assert!(status.contains("share of the operator's memory"), "{status}");
     assert!(status.contains("OfferOverBudget"), "{status}");
+    let delivery = replica.facts(agent.uid).unwrap().revision.as_ref().unwrap().delivery;
+    assert_eq!(delivery, Delivery::Awaited, "its deadline begins with the offer");
     drop(other_agents);
     advance(Duration::from_secs(31)).await;
     assert!(socket.due().iter().find_map(offered).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn share_that_is_full_at_the_leader_gets_no_further_agents_here() {
+    let replica =
+        Replica::alone(["telemetry", "bank"].map(|name| of_tokens(fleet(name, "edge").giving("a: 1"))).into());
+    let socket = replica.open_by(&token());
+    let (mut known, mut undescribed) = (Agent::new(), Agent::new());
+    known.join(&socket).expect("an offer");
+    assert_eq!(socket.send_one(&undescribed.heartbeat()).error_response, None);
+    replica.bridge.set_full_at_leader([replica.facts(known.uid).unwrap().share.client].into());
+
+    for mut agent in [Agent::new(), undescribed] {
+        let refusal = socket.send_one(&agent.report()).error_response.expect("a refusal");
+        assert!(refusal.error_message.contains("share of the operator's memory"));
+    }
+    assert_eq!(socket.send_one(&known.report()).error_response, None);
+    assert!(Agent::new().join(&replica.open_by(&principal("token:bank/edge"))).is_some());
+    replica.bridge.set_full_at_leader([].into());
+    assert!(Agent::new().join(&socket).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn agents_that_have_left_make_room_in_a_full_share() {
+    let replica = Replica::alone(vec![of_tokens(fleet("telemetry", "edge").giving("a: 1"))]);
+    let (socket, mut agent) = (replica.open_by(&token()), Agent::new());
+    agent.join(&socket).expect("an offer");
+    socket.close();
+    replica.settled().await;
+    advance(Duration::from_secs(60)).await;
+    let account = replica.bridge.settings.memory.account(replica.facts(agent.uid).expect("it is kept").share);
+    let _other_agents = account.reserve(account.room()).unwrap();
+    advance(Duration::from_secs(31)).await;
+    assert_eq!(replica.facts(agent.uid), None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -181,4 +181,4 @@ tests:
     eval_time: 16m
     exp_alerts:
     - exp_labels: {severity: warning, namespace: telemetry, fleet: edge}
-      exp_annotations: {summary: "The leader has no news from a replica, so rollouts wait."}
+      exp_annotations: {summary: "The leader has no news from a replica, or the operator lacks memory, so rollouts wait."}

@@ -123,9 +123,9 @@ readiness_reasons! {
         /// has succeeded in none.
         FailedInOtherFleets is Stalled => "Correct the edit, or start this fleet with the command in the message.",
         /// The leader has no news from a replica that serves members of the
-        /// fleet, or no memory for their attributes. A step that includes one
-        /// of them waits.
-        AgentsUnknown is Unknown => "Wait; the agents of a replica that has failed connect to another one. If it lasts, check that the replicas can reach each other, and that the leader has enough memory.",
+        /// fleet, or the operator lacks memory for them. A step that includes
+        /// one of them waits.
+        AgentsUnknown is Unknown => "Wait; the agents of a replica that has failed connect to another one. If it lasts, check that the replicas can reach each other, and that they have enough memory.",
         /// A change waits because `spec.rollout.paused` is true.
         Paused is NotReady => "Set `spec.rollout.paused` to false.",
         /// A change waits until the time in the annotation

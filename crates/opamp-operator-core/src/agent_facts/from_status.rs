@@ -9,6 +9,7 @@ use opamp::{
     capabilities::CapabilitySet,
     offers::{OfferHash, PerKind},
     reports::Attributes,
+    shares::ShareKey,
     text::shorten,
 };
 use opamp_operator_api::{
@@ -43,14 +44,16 @@ impl AgentFacts {
         let is_unmatched = condition(ConditionType::Matched).is_some_and(|matched| matched.is_false());
         let healthy = find(&status.conditions, ConditionType::Healthy);
         let unhealthy = healthy.filter(|condition| ConditionStatus::of(condition) == ConditionStatus::False);
+        let client = connection.and_then(client);
         Self {
             uid,
             namespace: namespace.into(),
             fleet: if is_unmatched { None } else { status.fleet.as_deref().map(Into::into) },
-            client_key: connection.and_then(client_key).map(Into::into),
+            client_key: client.as_ref().map(|(key, _)| key.as_str().into()),
+            share: client.map_or_else(|| ShareKey::of("agents", Some(namespace)), |(_, share)| share),
             // In a large fleet, the object may be minutes younger than the session.
             joined: joined.map(|created| connection.map_or(created, |connection| created.min(connection.since.0))),
-            is_unknown: false,
+            doubt: None,
             lacks_attributes: false,
             selected_by: SelectedBy::ReportedAttributes,
             is_pending: acceptance == Some(AgentReason::PendingApproval),
@@ -75,9 +78,13 @@ impl AgentFacts {
     }
 }
 
-fn client_key(connection: &ConnectionStatus) -> Option<String> {
+/// Returns the key and the share of the agent's client.
+fn client(connection: &ConnectionStatus) -> Option<(String, ShareKey)> {
     let address: SocketAddr = connection.remote_address.parse().ok()?;
-    Some(Identity::parse(&connection.identity)?.client_key(address.ip()))
+    let identity = Identity::parse(&connection.identity)?;
+    let key = identity.client_key(address.ip());
+    let share = ShareKey::of(&key, identity.namespace());
+    Some((key, share))
 }
 
 impl From<&ConnectionStatus> for SessionFacts {

@@ -21,6 +21,8 @@ use opamp::{
     messages::AgentCapabilities as Capability,
     offers::{OfferHash, OfferKind, PerKind},
     reports::Attributes,
+    shares::ShareKey,
+    text::shorten,
 };
 use opamp_operator_api::{condition::ConditionStatus, reasons::AgentReason, rollout::HealthBaseline};
 use serde::{Deserialize, Serialize};
@@ -47,12 +49,14 @@ pub struct AgentFacts {
     /// agents of a client together.
     #[serde(with = "wire::optional_text")]
     pub client_key: Option<Arc<str>>,
+    /// The share of the memory that pays for the agent.
+    #[serde(default, with = "wire::share")]
+    pub share: ShareKey,
     /// When the operator first saw the agent, in whole seconds. `None` if that is not known; the agent is then not new.
     pub joined: Option<Timestamp>,
-    /// Whether the agent's replica is silent, or the leader has no memory for its attributes. The other fields are then
-    /// the last news. Only the leader sets this.
+    /// Why the agent is unknown, if it is. The other fields are then the last news. Only the leader sets this.
     #[serde(skip)]
-    pub is_unknown: bool,
+    pub doubt: Option<Doubt>,
     /// Whether the leader has dropped the attributes, so that it cannot tell what the agent is offered.
     #[serde(skip)]
     pub lacks_attributes: bool,
@@ -97,6 +101,15 @@ pub struct AgentFacts {
     /// The name of the agent's pod, if a token has proven it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Box<str>>,
+}
+
+/// Why an agent is unknown.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Doubt {
+    /// Its replica is silent, or has not listed it yet.
+    NoNews,
+    /// The operator lacks the memory to serve it, to hear it, or to tell what it is offered.
+    NoMemory,
 }
 
 /// Which attributes have chosen the fleet and the step of an agent.
@@ -264,6 +277,12 @@ impl AgentFacts {
     /// The message for [`AgentReason::NotRunning`].
     pub const NOT_RUNNING: &str = "the agent reports the configuration as applied, but runs another one";
 
+    /// Returns whether the facts may be out of date, or may show a fault of the operator as one of the agent.
+    #[must_use]
+    pub fn is_unknown(&self) -> bool {
+        self.doubt.is_some()
+    }
+
     /// Returns whether the agent is connected, according to the last news.
     #[must_use]
     pub fn is_connected(&self) -> bool {
@@ -378,11 +397,21 @@ impl AgentFacts {
         FIXED_BYTES + texts.into_iter().flatten().map(|text| BYTES_PER_TEXT + text.len()).sum::<usize>()
     }
 
-    /// Returns whether the attributes are of the usual size, or fit into `room` bytes. The operator cannot refuse the
-    /// facts of an agent that another replica has accepted, but they must not use up the memory of all other clients.
-    pub fn may_keep_attributes(&self, room: impl FnOnce() -> usize) -> bool {
+    /// Returns whether the attributes are no larger than those of usual agents.
+    #[must_use]
+    pub fn has_usual_attributes(&self) -> bool {
         const USUAL_BYTES: usize = 3 << 10;
-        let bytes = self.attributes.memory_bytes();
-        bytes <= USUAL_BYTES || bytes <= room()
+        self.attributes.memory_bytes() <= USUAL_BYTES
+    }
+
+    /// Keeps only a few words of each error, to save memory.
+    pub fn shorten_errors(&mut self) {
+        const SHORT_BYTES: usize = 80;
+        let refusal =
+            if let OfferProgress::Refused(refusal) = &mut self.progress { Some(&mut refusal.message) } else { None };
+        let failure = self.failed.as_mut().map(|failed| &mut failed.error);
+        for error in [refusal, failure, self.health_error.as_mut()].into_iter().flatten() {
+            *error = shorten(error, SHORT_BYTES).into();
+        }
     }
 }

@@ -57,6 +57,20 @@ pub mod capabilities {
     }
 }
 
+pub mod share {
+    use opamp::shares::ShareKey;
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
+
+    pub fn serialize<S: Serializer>(value: &ShareKey, serializer: S) -> Result<S::Ok, S::Error> {
+        [value.client, value.namespace].serialize(serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ShareKey, D::Error> {
+        let [client, namespace] = <[u64; 2]>::deserialize(deserializer)?;
+        Ok(ShareKey { client, namespace })
+    }
+}
+
 pub mod offer_hash {
     use opamp::offers::OfferHash;
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};

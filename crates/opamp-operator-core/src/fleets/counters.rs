@@ -109,7 +109,7 @@ impl FleetCounters {
 
     /// Counts a member. The members must come in the order of their names.
     fn add(&mut self, agent: &AgentFacts, results: Results, now: Timestamp) {
-        if agent.is_unknown {
+        if agent.is_unknown() {
             self.add_unknown(1);
             return;
         }

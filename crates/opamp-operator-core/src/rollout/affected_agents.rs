@@ -62,7 +62,7 @@ impl AffectedAgent {
     /// Returns whether the leader cannot tell what the agent gets, because it lacks its attributes.
     #[must_use]
     pub fn is_unplaced(&self) -> bool {
-        self.agent.lacks_attributes && self.agent.is_unknown
+        self.agent.lacks_attributes && self.agent.is_unknown()
     }
 }
 
@@ -141,7 +141,7 @@ impl RevisionComparison {
             }
             let gets_files = agent.accepts_remote_config() && files.is_changed;
             let gets_settings = changed_sections.iter().any(|section| agent.capabilities.has(*section));
-            let may_be_affected = agent.lacks_attributes && agent.is_unknown;
+            let may_be_affected = agent.lacks_attributes && agent.is_unknown();
             let has_new_packages = self.has_new_packages(agent);
             let gets_packages = has_new_packages && OfferKind::Packages.is_accepted_with(agent.capabilities);
             let changed_kinds = u8::from(gets_files) + u8::from(gets_settings) + u8::from(gets_packages);

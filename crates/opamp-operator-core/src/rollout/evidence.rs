@@ -26,7 +26,7 @@ impl Evidence {
     pub fn for_revision(revision: Option<&str>, members: &[Arc<AgentFacts>], now: Timestamp) -> Self {
         let mut running = 0;
         let mut failures = Vec::new();
-        for agent in members.iter().filter(|agent| agent.is_connected() && !agent.is_unknown) {
+        for agent in members.iter().filter(|agent| agent.is_connected() && !agent.is_unknown()) {
             let Some(assigned) = agent.revision.as_ref().filter(|assigned| Some(&*assigned.hash) == revision) else {
                 continue;
             };

@@ -98,7 +98,7 @@ fn first_step(
 /// Orders agents by how much their result says about an update, best first.
 fn canary_rank(member: &AffectedAgent) -> (bool, bool, bool, Reverse<u8>, Bucket) {
     let agent = &member.agent;
-    (agent.is_unknown, agent.has_problem(), !agent.reports_results(), Reverse(member.changed_kinds), member.bucket)
+    (agent.is_unknown(), agent.has_problem(), !agent.reports_results(), Reverse(member.changed_kinds), member.bucket)
 }
 
 /// Returns the positions of the agents that a step can choose, in ascending order.

@@ -144,7 +144,7 @@ impl StepCriteria<'_> {
     }
 
     fn without_update(&self, agent: &AgentFacts) -> Verdict<'static> {
-        if agent.is_unknown {
+        if agent.is_unknown() {
             return Verdict::Unknown;
         }
         if !agent.is_connected() || self.is_paused {
@@ -170,7 +170,7 @@ impl StepCriteria<'_> {
     ) -> Verdict<'a> {
         let refusal = self.refusal(agent, revision);
         // A failure stays true, however old the news is.
-        if agent.is_unknown && !matches!(refusal, Some(Verdict::Failed(_))) {
+        if agent.is_unknown() && !matches!(refusal, Some(Verdict::Failed(_))) {
             return Verdict::Unknown;
         }
         if let Some(verdict) = refusal {

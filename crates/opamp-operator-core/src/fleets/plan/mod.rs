@@ -24,7 +24,7 @@ use super::{
     warnings::warnings,
 };
 use crate::{
-    agent_facts::{AgentFacts, Coverage, News},
+    agent_facts::{AgentFacts, Coverage, Doubt, News},
     fleets::{LoadedRevision, Policy, counters::UnchangedOffers, fleet::RevisionReferences},
     revisions::{
         compile::{CompilationResult, FleetFault},
@@ -351,6 +351,13 @@ fn reasons(
     if rollout == FleetReason::AgentsUnknown && !observed.news.silent_replicas.is_empty() {
         rollout_message =
             format!("no news from replica {}: {rollout_message}", observed.news.silent_replicas.join(", "));
+    }
+    let lacks_memory = || observed.members.iter().any(|member| member.doubt == Some(Doubt::NoMemory));
+    if rollout == FleetReason::AgentsUnknown && lacks_memory() {
+        rollout_message = format!(
+            "the operator lacks memory for agents of this fleet: {rollout_message}. Raise the memory limit of the \
+             operator, or connect fewer agents"
+        );
     }
     let rollout_message = with_warnings(rollout_message, &status.warnings);
 

@@ -551,3 +551,17 @@ fn members_without_an_object_stay_counted_until_the_leader_has_heard_from_all_re
         assert_eq!(world.fleet.status.clone().unwrap().agents.unwrap().without_object, expected, "{coverage:?}");
     }
 }
+
+#[test]
+fn fleet_names_memory_as_the_cause_of_unknown_members() {
+    let mut world = World::new();
+    world.reconcile(&offering("first"), NOON);
+    world.count(0, 0);
+    for (doubt, names_memory) in [(Doubt::NoNews, false), (Doubt::NoMemory, true)] {
+        Arc::make_mut(&mut world.members[0]).doubt = Some(doubt);
+        world.apply(world.plan(&offering("first"), NOON));
+        let ready = world.status().conditions.into_iter().find(|it| it.type_ == "Ready").unwrap();
+        assert_eq!(ready.reason, "AgentsUnknown");
+        assert_eq!(ready.message.starts_with("the operator lacks memory"), names_memory, "{}", ready.message);
+    }
+}

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::fleet::ScriptedFleet;
 use crate::{
-    agent_facts::{ConditionFacts, Coverage},
+    agent_facts::{ConditionFacts, Coverage, Doubt},
     rollout::urgency::{fails_at_once, may_roll_back},
 };
 
@@ -32,11 +32,11 @@ fn with_canary() -> (ScriptedFleet, usize) {
 #[test]
 fn step_neither_passes_nor_fails_while_one_of_its_agents_is_unknown() {
     let (mut fleet, canary) = with_canary();
-    fleet.agent(canary).is_unknown = true;
+    fleet.agent(canary).doubt = Some(Doubt::NoNews);
     assert_eq!((fleet.run(3_600), fleet.having("second").len()), (AgentsUnknown, 1));
     assert!(fleet.message().starts_with("the state of 1 of 20 agents is unknown, so the rollout waits"));
 
-    fleet.agent(canary).is_unknown = false;
+    fleet.agent(canary).doubt = None;
     assert_eq!(fleet.run(20), Completed);
 }
 
@@ -45,10 +45,10 @@ fn agent_gets_time_to_return_after_its_replica_was_silent_beyond_the_deadline() 
     let (mut fleet, canary) = with_canary();
     fleet.fleet.spec.rollout.max_failures = IntOrString::Int(0);
     fleet.set_connected([canary], ConditionStatus::False);
-    fleet.agent(canary).is_unknown = true;
+    fleet.agent(canary).doubt = Some(Doubt::NoNews);
     fleet.run(600);
 
-    fleet.agent(canary).is_unknown = false;
+    fleet.agent(canary).doubt = None;
     fleet.resumed_at = Some(fleet.now);
     assert_eq!(fleet.run(25), RollingOut);
     assert_eq!(fleet.run(10), RolledBack);
@@ -57,14 +57,14 @@ fn agent_gets_time_to_return_after_its_replica_was_silent_beyond_the_deadline() 
 #[test]
 fn unknown_agent_of_a_later_step_delays_only_that_step() {
     let (mut fleet, canary) = with_canary();
-    fleet.agent((canary + 1) % 20).is_unknown = true;
+    fleet.agent((canary + 1) % 20).doubt = Some(Doubt::NoNews);
     assert_eq!((fleet.run(120), fleet.rollout().step), (AgentsUnknown, 2));
 }
 
 #[test]
 fn completed_fleet_counts_an_unknown_agent_only_as_that() {
     let mut fleet = ScriptedFleet::twenty();
-    fleet.agent(3).is_unknown = true;
+    fleet.agent(3).doubt = Some(Doubt::NoNews);
     assert_eq!(fleet.run(5), AgentsUnknown);
     let counts = fleet.status().agents.clone().unwrap();
     assert_eq!((counts.matched, counts.unknown), (20, Some(1)));
@@ -209,7 +209,7 @@ fn second_restart_fails_without_a_deadline() {
 fn agent_whose_attributes_the_leader_lacks_may_belong_to_any_step() {
     let (mut fleet, canary) = with_canary();
     let other = fleet.agent((canary + 1) % 20);
-    other.is_unknown = true;
+    other.doubt = Some(Doubt::NoNews);
     other.lacks_attributes = true;
     assert_eq!((fleet.run(120), fleet.rollout().step), (AgentsUnknown, 1));
 }
@@ -283,10 +283,10 @@ fn agent_that_leaves_the_fleet_in_front_of_the_new_leader_is_not_lost() {
 fn canary_with_an_old_object_is_lost_when_the_object_shows_its_disconnect() {
     let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
     fleet.agent(canary).revision.as_mut().unwrap().hash = "first".into();
-    fleet.agent(canary).is_unknown = true;
+    fleet.agent(canary).doubt = Some(Doubt::NoNews);
     fleet.agent(canary).connected = Some(ConditionFacts::next(None, AgentReason::ReplicaGone, fleet.now));
     assert_eq!(fleet.run(70), AgentsUnknown);
-    fleet.agent(canary).is_unknown = false;
+    fleet.agent(canary).doubt = None;
     assert_eq!(fleet.run(60), RolledBack);
 }
 
@@ -316,7 +316,7 @@ fn agent_whose_attributes_arrive_after_a_change_of_leader_is_not_lost() {
     fleet.fleet.spec.rollout.max_failures = serde_json::from_value(json!(0)).unwrap();
     let other = (canary + 1) % 20;
     for lacks_attributes in [true, false] {
-        fleet.agent(other).is_unknown = lacks_attributes;
+        fleet.agent(other).doubt = lacks_attributes.then_some(Doubt::NoMemory);
         fleet.agent(other).lacks_attributes = lacks_attributes;
         fleet.leading_since = fleet.now;
         fleet.run(5);

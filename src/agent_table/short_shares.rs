@@ -1,0 +1,35 @@
+//! The shares that have lacked memory a moment ago. What their agents seem to do may be the operator's fault.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    time::{Duration, Instant},
+};
+
+use opamp::shares::ShareKey;
+
+/// How long a shortage counts after its end. Refused agents retry after 30 s, and may need several attempts.
+const RECOVERY_PERIOD: Duration = Duration::from_secs(90);
+
+/// When each client or namespace was last named, by its digest in [`ShareKey`].
+#[derive(Default)]
+pub(super) struct ShortShares(HashMap<u64, Instant>);
+
+impl ShortShares {
+    /// Records the shares that lack memory now.
+    pub fn record(&mut self, shares: &BTreeSet<u64>, now: Instant) {
+        self.0.extend(shares.iter().map(|share| (*share, now)));
+    }
+
+    /// Forgets the shares whose agents have had time to recover.
+    pub fn expire(&mut self, now: Instant) {
+        self.0.retain(|_, named_at| now.saturating_duration_since(*named_at) < RECOVERY_PERIOD);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn contains(&self, share: ShareKey) -> bool {
+        self.0.contains_key(&share.client) || self.0.contains_key(&share.namespace)
+    }
+}
