@@ -68,10 +68,18 @@ pub struct Receipt {
     pub moved: Vec<Arc<AgentFacts>>,
     /// The instance UIDs of agents whose attributes the leader lacks, and has memory for now.
     pub wanted: Vec<[u8; 16]>,
-    /// The leader's [`Shortages::full`](opamp::memory::Shortages::full). It cannot refuse facts, so the replicas must
-    /// refuse further agents of these shares.
     #[serde(default)]
-    pub full_shares: BTreeSet<u64>,
+    pub full_shares: FullShares,
+}
+
+/// The shares that must not grow, as in [`Shortages::full`](opamp::memory::Shortages::full). The leader can refuse no
+/// facts, and no replica can refuse an Agent object. So their sources must stop.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub struct FullShares {
+    /// They get no further agents.
+    pub at_leader: BTreeSet<u64>,
+    /// They get no further objects. It includes those that were full a moment ago.
+    pub at_any_replica: BTreeSet<u64>,
 }
 
 /// Why a replica does not accept a batch. The sender must find the leader, and begin a listing.

@@ -18,7 +18,7 @@ use opamp_operator_core::{
 };
 
 use super::{
-    batch::{Batch, BatchRefusal, Listing, Receipt, Sender},
+    batch::{Batch, BatchRefusal, FullShares, Listing, Receipt, Sender},
     doubts::{Doubts, Unheard},
     payments::Payments,
     short_shares::ShortShares,
@@ -183,7 +183,8 @@ impl ReplicaParts {
         has_changed |= !part.late_moves.is_empty();
         receipt.moved.extend(self.continue_late_moves(&mut part, fleets));
         receipt.wanted = part.wanted_attributes();
-        receipt.full_shares = self.budget.shortages().full;
+        receipt.full_shares =
+            FullShares { at_leader: self.budget.shortages().full, at_any_replica: self.full_shares.digests() };
         self.parts.insert(replica, part);
         self.generation += u64::from(has_changed);
         Ok(receipt)

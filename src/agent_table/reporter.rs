@@ -1,7 +1,7 @@
 //! Sends the facts of this replica's agents to the leader, and notices when the replica is cut off.
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::HashSet,
     net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
@@ -27,7 +27,7 @@ use tokio::{
 
 use super::{
     AgentTable, ROUTE,
-    batch::{Batch, Listing, Receipt, Sender},
+    batch::{Batch, FullShares, Listing, Receipt, Sender},
     changed_agents::{Change, ChangedAgents, Priority},
     sent_attributes::SentAttributes,
     stalls::Stalls,
@@ -62,8 +62,8 @@ pub trait LocalFacts: Send + Sync + 'static {
     /// Adds what the previous replica of an agent knew. The leader has already done so with its copy.
     fn continue_from(&self, earlier: &AgentFacts);
 
-    /// Takes the shares that are full at the leader. It must hear of no further agent of theirs.
-    fn set_full_at_leader(&self, shares: BTreeSet<u64>);
+    /// Takes the shares that must not grow, until the next call.
+    fn set_full_shares(&self, shares: FullShares);
 }
 
 /// The replica that accepts the batches of this one.
@@ -226,7 +226,7 @@ impl Reporting<'_> {
                     if listing == Listing::Complete {
                         self.reporter.reported_until.send_replace(complete_until);
                     }
-                    local.set_full_at_leader(receipt.full_shares);
+                    local.set_full_shares(receipt.full_shares);
                     receipt.moved.iter().for_each(|earlier| local.continue_from(earlier));
                     for uid in receipt.wanted.iter().filter_map(|uid| InstanceUid::from_wire(uid)) {
                         self.sent.forget(uid);

@@ -25,6 +25,10 @@ impl ShortShares {
         self.0.retain(|_, named_at| now.saturating_duration_since(*named_at) < RECOVERY_PERIOD);
     }
 
+    pub fn digests(&self) -> BTreeSet<u64> {
+        self.0.keys().copied().collect()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -404,10 +404,19 @@ fn receipts_name_a_share_for_as_long_as_it_is_full() {
     let mut leader = Leader::listed();
     let agents: Vec<_> = (0..100).map(|number| large(leader.agent(number))).collect();
     let (share, removed) = (agents[0].share, agents.iter().map(|agent| *agent.uid.as_bytes()).collect());
-    assert!(share.is_among(&leader.report("a", agents).full_shares));
-    assert!(share.is_among(&leader.report("b", []).full_shares));
+    assert!(share.is_among(&leader.report("a", agents).full_shares.at_leader));
+    assert!(share.is_among(&leader.report("b", []).full_shares.at_leader));
     let batch = Batch { removed, ..leader.batch("a", Listing::Complete, []) };
-    assert_eq!(leader.receive(batch).unwrap().full_shares, BTreeSet::new());
+    assert_eq!(leader.receive(batch).unwrap().full_shares.at_leader, BTreeSet::new());
+}
+
+#[test]
+fn share_that_is_full_at_one_follower_stops_only_objects_at_the_others() {
+    let mut leader = Leader::listed();
+    let batch = Batch { full_shares: [7].into(), ..leader.batch("a", Listing::Complete, []) };
+    leader.receive(batch).unwrap();
+    let full = leader.report("b", []).full_shares;
+    assert_eq!((full.at_leader, full.at_any_replica), ([].into(), [7].into()));
 }
 
 #[test]

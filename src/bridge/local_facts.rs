@@ -1,13 +1,13 @@
 //! Handles the calls of the reporter, which sends the facts of this replica's agents to the leader.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use opamp::{InstanceUid, shares::ShareKey};
 use opamp_operator_core::agent_facts::AgentFacts;
 use opamp_server::now;
 
 use super::{Bridge, agent_state::AgentState};
-use crate::agent_table::{changed_agents::Priority, reporter::LocalFacts};
+use crate::agent_table::{batch::FullShares, changed_agents::Priority, reporter::LocalFacts};
 
 impl LocalFacts for Bridge {
     fn uids(&self) -> Vec<InstanceUid> {
@@ -26,8 +26,8 @@ impl LocalFacts for Bridge {
         });
     }
 
-    fn set_full_at_leader(&self, shares: BTreeSet<u64>) {
-        *self.full_at_leader.lock() = shares;
+    fn set_full_shares(&self, shares: FullShares) {
+        *self.full_shares.lock() = shares;
     }
 }
 
@@ -35,7 +35,7 @@ impl Bridge {
     /// Returns whether a message may give the leader one more agent of this share. A session is not enough to tell,
     /// because the leader hears of an agent only after its description.
     pub(super) fn leader_has_room_for(&self, uid: InstanceUid, share: ShareKey) -> bool {
-        let is_full = share.is_among(&self.full_at_leader.lock());
+        let is_full = share.is_among(&self.full_shares.lock().at_leader);
         !is_full || self.facts(uid).is_some()
     }
 

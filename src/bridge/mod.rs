@@ -58,7 +58,6 @@ mod update;
 mod tests;
 
 use std::{
-    collections::BTreeSet,
     sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
@@ -80,7 +79,7 @@ use self::{
     pending_approvals::PendingApprovals, registry::AgentRegistry, submission_queue::SubmissionQueue,
 };
 use crate::{
-    agent_table::{changed_agents::ChangedAgents, stalls::Stalls},
+    agent_table::{batch::FullShares, changed_agents::ChangedAgents, stalls::Stalls},
     agents::{cache::AgentCache, writer::StatusWriter},
     authentication::audit::AccessAuditLog,
     certificates::{audit::CertificateAuditLog, certificate_cache::CertificateCache, trust_store::TrustStore},
@@ -139,8 +138,8 @@ pub struct Bridge {
     render_turns: FairQueue,
     /// Limits the warnings about clients without memory.
     memory_warning_limiter: LogLimiter<ShareKey, ()>,
-    /// The shares that were full in the leader's last receipt.
-    full_at_leader: Mutex<BTreeSet<u64>>,
+    /// From the leader's last receipt.
+    full_shares: Mutex<FullShares>,
     settings: BridgeSettings,
     parts: BridgeDependencies,
     agents: AgentRegistry,
@@ -171,7 +170,7 @@ impl Bridge {
             this: this.clone(),
             render_turns: FairQueue::new(Concurrency::HEAVY),
             memory_warning_limiter: LogLimiter::new(MEMORY_WARNING_INTERVAL, MAX_KINDS),
-            full_at_leader: Mutex::default(),
+            full_shares: Mutex::default(),
             agents: AgentRegistry::new(settings.max_sessions, metrics.sessions.clone()),
             connections: Connections::default(),
             deadlines: Deadlines::default(),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use opamp::InstanceUid;
+use opamp::{InstanceUid, shares::ShareKey};
 use opamp_operator_api::{ObjectKey, agent::AgentStatus};
 use opamp_operator_core::agent_summary::summarise_status;
 use opamp_server::now;
@@ -24,6 +24,10 @@ impl AgentViews for Bridge {
         let mut state = agent.lock();
         state.review_second_poll(client_size);
         state.view(&self.settings.own_namespace)
+    }
+
+    fn have_replicas_room_for(&self, share: ShareKey) -> bool {
+        !share.is_among(&self.full_shares.lock().at_any_replica)
     }
 
     fn existing_status_found(&self, uid: &InstanceUid, namespace: &str, status: &AgentStatus) {

@@ -21,7 +21,7 @@ use std::{
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kube::Client;
-use opamp::InstanceUid;
+use opamp::{InstanceUid, shares::ShareKey};
 use opamp_operator_api::agent::AgentStatus;
 use opamp_server::now;
 use parking_lot::Mutex;
@@ -58,6 +58,9 @@ pub trait AgentViews: Send + Sync + 'static {
     /// drops its copy of the object. If the agent's view disappears for another reason than [`Self::status_finished`],
     /// call [`StatusWriter::mark_changed`], or the writer keeps a few kilobytes.
     fn view(&self, uid: &InstanceUid) -> Option<AgentView>;
+
+    /// Returns whether each replica has memory for a further object of this share.
+    fn have_replicas_room_for(&self, share: ShareKey) -> bool;
 
     /// Reports the status of an object that existed before the agent connected here. The writer reads the object once
     /// before the first write, and again if another replica's session claims it before that. See

@@ -45,6 +45,8 @@ pub(super) struct ObjectUsage {
     pub(super) unmatched: Option<usize>,
     /// The objects of the same client and namespace as the new agent.
     pub(super) share: ShareUsage,
+    /// Whether a further object would take the memory that the client's agents need for their messages.
+    pub(super) lacks_memory: bool,
 }
 
 /// Decides which agents get an object.
@@ -103,6 +105,9 @@ impl ObjectQuota {
 
     /// Returns whether the limits permit one more object. Objects that are being created count, too.
     fn has_room(&self, usage: ObjectUsage) -> bool {
+        if usage.lacks_memory {
+            return false;
+        }
         if let Some(unmatched) = usage.unmatched {
             let creating = self.creating.values().filter(|is_unmatched| **is_unmatched).count();
             if unmatched + creating >= self.limits.unmatched {
@@ -141,7 +146,7 @@ mod tests {
     use super::*;
 
     const EMPTY: ObjectUsage =
-        ObjectUsage { agents: 0, unmatched: None, share: ShareUsage { client: 0, namespace: 0 } };
+        ObjectUsage { agents: 0, unmatched: None, share: ShareUsage { client: 0, namespace: 0 }, lacks_memory: false };
 
     fn quota() -> ObjectQuota {
         ObjectQuota::new(ObjectLimits { agents: 4, unmatched: 1 })

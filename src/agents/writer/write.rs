@@ -13,12 +13,18 @@ use kube::{
     Api, ResourceExt as _,
     api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions},
 };
-use opamp::{InstanceUid, shares::ShareUsage};
+use opamp::{
+    InstanceUid,
+    shares::{ShareKey, ShareUsage},
+};
 use opamp_operator_api::{
     FIELD_MANAGER, RESERVE_LABEL,
     agent::{Access, Agent},
 };
-use opamp_operator_core::{agent_summary::AgentSummary, merge_patch::difference};
+use opamp_operator_core::{
+    agent_summary::{Acceptance, AgentSummary},
+    merge_patch::difference,
+};
 use opamp_server::now;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -153,8 +159,11 @@ impl AgentWrite<'_> {
     }
 
     fn reserve_object(&self, view: &AgentView) -> Option<ObjectOrigin> {
-        let WriterContext { cache, writer, .. } = self.context;
+        let WriterContext { cache, writer, views, .. } = self.context;
         let client = view.connection.identity.client_key(view.connection.remote_address.ip());
+        let payer = ShareKey::of(&client, view.connection.identity.namespace());
+        // Nobody can approve an agent without an object, and their number is limited.
+        let lacks_memory = !views.have_replicas_room_for(payer) && view.acceptance != Acceptance::Pending;
         let mut quota = writer.quota.lock();
         // Otherwise a new object would count twice: as a reservation, and in the cache.
         quota.created(|uid| !cache.get(uid).is_empty());
@@ -163,7 +172,7 @@ impl AgentWrite<'_> {
             namespace: cache.counts(&view.namespace).agents,
         };
         let unmatched = view.fleet().is_none().then(|| cache.counts(&writer.own_namespace).never_matched);
-        if quota.reserve(self.uid, ObjectUsage { agents: cache.total(), unmatched, share }) {
+        if quota.reserve(self.uid, ObjectUsage { agents: cache.total(), unmatched, share, lacks_memory }) {
             return Some(ObjectOrigin::Limit);
         }
         let needs_object = view.has_problem && view.fleet().is_some();

@@ -16,7 +16,7 @@ use super::{
     fleets::FleetBuilder as _,
     harness::{Agent, MEMORY, Replica, advance, offered, text},
 };
-use crate::agent_table::reporter::LocalFacts as _;
+use crate::agent_table::{batch::FullShares, reporter::LocalFacts as _};
 
 /// Returns a fleet that admits the token of its namespace.
 fn of_tokens(fleet: FleetEntry) -> FleetEntry {
@@ -94,7 +94,8 @@ async fn share_that_is_full_at_the_leader_gets_no_further_agents_here() {
     let (mut known, mut undescribed) = (Agent::new(), Agent::new());
     known.join(&socket).expect("an offer");
     assert_eq!(socket.send_one(&undescribed.heartbeat()).error_response, None);
-    replica.bridge.set_full_at_leader([replica.facts(known.uid).unwrap().share.client].into());
+    let at_leader = [replica.facts(known.uid).unwrap().share.client].into();
+    replica.bridge.set_full_shares(FullShares { at_leader, ..FullShares::default() });
 
     for mut agent in [Agent::new(), undescribed] {
         let refusal = socket.send_one(&agent.report()).error_response.expect("a refusal");
@@ -102,8 +103,24 @@ async fn share_that_is_full_at_the_leader_gets_no_further_agents_here() {
     }
     assert_eq!(socket.send_one(&known.report()).error_response, None);
     assert!(Agent::new().join(&replica.open_by(&principal("token:bank/edge"))).is_some());
-    replica.bridge.set_full_at_leader([].into());
+    replica.bridge.set_full_shares(FullShares::default());
     assert!(Agent::new().join(&socket).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_is_served_without_an_object_while_its_share_is_full_at_any_replica() {
+    let replica = Replica::alone(vec![of_tokens(fleet("telemetry", "edge").giving("a: 1"))]);
+    let at_any_replica = [token().share_key([127, 0, 0, 1].into()).client].into();
+    replica.bridge.set_full_shares(FullShares { at_any_replica, ..FullShares::default() });
+    let socket = replica.open_by(&token());
+    Agent::new().join(&socket).expect("an offer");
+    replica.settled().await;
+    assert_eq!(replica.requests().created, 0);
+
+    replica.bridge.set_full_shares(FullShares::default());
+    advance(Duration::from_secs(61)).await;
+    replica.settled().await;
+    assert_eq!(replica.requests().created, 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -32,6 +32,10 @@ struct Views {
 }
 
 impl AgentViews for Views {
+    fn have_replicas_room_for(&self, _share: opamp::shares::ShareKey) -> bool {
+        true
+    }
+
     fn view(&self, uid: &InstanceUid) -> Option<AgentView> {
         self.views.lock().get(uid).cloned()
     }
