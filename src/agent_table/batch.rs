@@ -23,7 +23,7 @@ pub struct Batch {
     pub backlog: Duration,
     /// Whether the replica is cut off, so that its agents do not get what the leader decides.
     pub is_cut_off: bool,
-    /// The replica's [`Shortages::full`](opamp::memory::Shortages::full).
+    /// The replica's [`Shortages::full`](opamp::memory::Shortages::full), and the clients that it has just refused.
     #[serde(default)]
     pub full_shares: BTreeSet<u64>,
     /// The replica's [`Shortages::exhausted`](opamp::memory::Shortages::exhausted).

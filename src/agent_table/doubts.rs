@@ -9,7 +9,7 @@ use opamp_operator_core::{
     fleets::FleetSnapshot,
 };
 
-use super::short_shares::ShortShares;
+use super::recent_shortages::RecentShortages;
 
 /// The agents about which a replica owes news.
 #[derive(Clone, Copy)]
@@ -22,29 +22,25 @@ pub(super) enum Unheard<'a> {
 /// The reasons to distrust what a replica has said.
 pub(super) struct Doubts<'a> {
     pub unheard: Unheard<'a>,
-    /// The shares that are full at any replica.
-    pub full_shares: &'a ShortShares,
     /// The shares that are exhausted at this replica.
-    pub exhausted_shares: &'a ShortShares,
+    pub exhausted: &'a RecentShortages,
     pub fleets: &'a FleetSnapshot,
 }
 
 impl Doubts<'_> {
-    /// Records in the facts whether the agent is unknown. Returns whether that changes them.
-    pub fn mark(&self, facts: &mut Arc<AgentFacts>) -> bool {
+    /// Records in the facts whether the agent is unknown.
+    pub fn mark(&self, facts: &mut Arc<AgentFacts>) {
         let doubt = self.doubt(facts);
-        if facts.doubt == doubt {
-            return false;
+        if facts.doubt != doubt {
+            Arc::make_mut(facts).doubt = doubt;
         }
-        Arc::make_mut(facts).doubt = doubt;
-        true
     }
 
     fn doubt(&self, facts: &AgentFacts) -> Option<Doubt> {
-        if self.lacks_memory(facts) {
-            return Some(Doubt::NoMemory);
+        if self.lacks_news(facts) {
+            return Some(Doubt::NoNews);
         }
-        self.lacks_news(facts).then_some(Doubt::NoNews)
+        self.lacks_memory(facts).then_some(Doubt::NoMemory)
     }
 
     fn lacks_news(&self, facts: &AgentFacts) -> bool {
@@ -59,8 +55,7 @@ impl Doubts<'_> {
 
     fn lacks_memory(&self, facts: &AgentFacts) -> bool {
         if !facts.is_connected() {
-            // The operator may have closed its connection, or may refuse its next one.
-            return self.full_shares.contains(facts.share) && self.fleets.rollout_needs(facts);
+            return false;
         }
         // Nobody can tell what the fleet offers to it.
         if facts.lacks_attributes {
@@ -70,6 +65,6 @@ impl Doubts<'_> {
             return true;
         }
         // A refused message may have reported a failure.
-        self.exhausted_shares.contains(facts.share)
+        self.exhausted.contains(facts.share)
     }
 }

@@ -10,7 +10,7 @@
 //! | [`parts`] | the leader | what each replica has said, and how fresh that is; no I/O |
 //! | [`doubts`] | the leader | which agents are unknown |
 //! | [`payments`] | the leader | who pays for the facts, and what is dropped if they cannot |
-//! | [`short_shares`] | the leader | who has lacked memory at a replica a moment ago |
+//! | [`recent_shortages`] | the leader | who has lacked memory at a replica a moment ago |
 //! | [`snapshot`] | the leader | combines the parts with the Agent objects |
 //! | [`versions`] | the leader | which replica is right about an agent that several know |
 //!
@@ -21,9 +21,9 @@ pub mod changed_agents;
 mod doubts;
 mod parts;
 mod payments;
+mod recent_shortages;
 pub mod reporter;
 mod sent_attributes;
-mod short_shares;
 mod snapshot;
 pub mod stalls;
 #[cfg(test)]

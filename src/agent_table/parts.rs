@@ -12,7 +12,7 @@ use jiff::{SignedDuration, Timestamp};
 use opamp::{InstanceUid, memory::MemoryBudget, reports::Attributes, time::Now};
 use opamp_operator_api::reasons::AgentReason;
 use opamp_operator_core::{
-    agent_facts::{AgentFacts, ConditionFacts, Coverage, News},
+    agent_facts::{AgentFacts, ConditionFacts, Coverage, Doubt, News},
     agent_summary::Interner,
     fleets::FleetSnapshot,
 };
@@ -21,7 +21,7 @@ use super::{
     batch::{Batch, BatchRefusal, FullShares, Listing, Receipt, Sender},
     doubts::{Doubts, Unheard},
     payments::Payments,
-    short_shares::ShortShares,
+    recent_shortages::RecentShortages,
     snapshot::{PartSnapshot, Snapshot},
     versions::latest,
 };
@@ -37,7 +37,8 @@ const LONG_SILENCE: Duration = Duration::from_secs(15);
 /// Agents get that time at most once in this period. Otherwise a replica that comes and goes would prevent each rollback.
 const RESUMPTION_PERIOD: SignedDuration = SignedDuration::from_mins(3);
 
-/// How long the agents of a replica that is gone stay in the table. A replica keeps a disconnected agent as long.
+/// How long the agents of a replica that is gone stay in the table, unless their share is full. A replica keeps
+/// a disconnected agent as long.
 const RETENTION: Duration = Duration::from_secs(600);
 
 /// How many agents a receipt asks to send again. Each of them may take the room for all others.
@@ -50,8 +51,8 @@ const LATE_MOVES_PER_RECEIPT: usize = 4_000;
 pub(super) struct ReplicaParts {
     parts: BTreeMap<HolderIdentity, Part>,
     budget: MemoryBudget,
-    /// The shares whose agents may have been unable to connect to some replica.
-    full_shares: ShortShares,
+    /// The shares that are full at any replica.
+    full: RecentShortages,
     interner: Interner,
     /// Grows with each change of any facts.
     generation: u64,
@@ -64,7 +65,7 @@ struct Part {
     agents: BTreeMap<InstanceUid, Arc<AgentFacts>>,
     payments: Payments,
     /// The shares whose messages the replica may have refused.
-    exhausted_shares: ShortShares,
+    exhausted: RecentShortages,
     /// The agents from before the current listing that it has not repeated yet. `None` after the listing.
     unlisted: Option<HashSet<InstanceUid>>,
     /// The agents whose attributes did not fit into the memory, and their size in bytes. Connected ones are unknown,
@@ -96,7 +97,7 @@ impl ReplicaParts {
         Self {
             parts: BTreeMap::new(),
             budget,
-            full_shares: ShortShares::default(),
+            full: RecentShortages::default(),
             interner: Interner::default(),
             generation: 0,
             resumed_at: None,
@@ -140,17 +141,19 @@ impl ReplicaParts {
 
         // Without this part, `self.parts` has only the other replicas.
         let mut part = self.parts.remove(&replica).unwrap_or_else(|| Part::new(self.payments_for(sender), now));
-        self.full_shares.record(&full_shares, now.instant);
-        part.exhausted_shares.record(&exhausted_shares, now.instant);
+        self.full.update(&full_shares, now.instant);
+        let has_other_shortages = part.exhausted.update(&exhausted_shares, now.instant);
         let created_at = created_at.map_or(now.wall, |created_at| created_at.min(now.wall));
         let was_held_up = now.wall.duration_since(created_at).unsigned_abs() >= SILENCE_LIMIT;
         let state = if is_cut_off || was_held_up { PartState::Silent } else { PartState::Reporting };
-        let mut has_changed = changed.len() + with_same_attributes.len() + removed.len() > 0 || part.state != state;
+        let has_other_doubts = has_other_shortages || part.state != state || listing == Listing::Begins;
+        let mut has_changed = changed.len() + with_same_attributes.len() + removed.len() > 0 || has_other_doubts;
         if listing == Listing::Begins {
             part.unlisted = Some(part.agents.keys().copied().collect());
         }
-        if part.enter(state) || listing == Listing::Begins {
-            part.mark_unknown_agents(&self.full_shares, fleets);
+        part.enter(state);
+        if has_other_doubts {
+            part.mark_unknown_agents(fleets);
         }
         part.sequence = sequence;
         part.heard_at = now.instant;
@@ -184,7 +187,7 @@ impl ReplicaParts {
         receipt.moved.extend(self.continue_late_moves(&mut part, fleets));
         receipt.wanted = part.wanted_attributes();
         receipt.full_shares =
-            FullShares { at_leader: self.budget.shortages().full, at_any_replica: self.full_shares.digests() };
+            FullShares { at_leader: self.budget.shortages().full, at_any_replica: self.full.digests() };
         self.parts.insert(replica, part);
         self.generation += u64::from(has_changed);
         Ok(receipt)
@@ -243,7 +246,7 @@ impl ReplicaParts {
         if let Some(unlisted) = &mut part.unlisted {
             unlisted.remove(&uid);
         }
-        part.doubts(&self.full_shares, fleets).mark(&mut facts);
+        part.doubts(fleets).mark(&mut facts);
         part.payments.charge(&facts);
         part.agents.insert(uid, facts);
         earlier
@@ -307,8 +310,6 @@ impl ReplicaParts {
     /// Finds the replicas that are silent or gone, and returns how far the news reaches. `replicas` is `None` until
     /// the Leases are listed.
     pub fn review(&mut self, replicas: Option<&[KnownReplica]>, fleets: &FleetSnapshot, now: Now) -> News {
-        let was_any_share_full = !self.full_shares.is_empty();
-        self.full_shares.expire(now.instant);
         for (holder, part) in &mut self.parts {
             let silence = now.instant.saturating_duration_since(part.heard_at);
             let may_run = replicas.is_none_or(|replicas| replicas.iter().any(|replica| replica.holder == *holder));
@@ -318,15 +319,14 @@ impl ReplicaParts {
                 PartState::Reporting | PartState::Silent | PartState::Gone => PartState::Gone,
             };
             let agents = part.agents.len();
-            let was_any_share_short = was_any_share_full || !part.exhausted_shares.is_empty();
-            part.exhausted_shares.expire(now.instant);
-            let mut has_changed = part.enter(state);
-            if has_changed || was_any_share_short {
-                has_changed |= part.mark_unknown_agents(&self.full_shares, fleets);
+            let has_changed = part.state != state;
+            if has_changed {
+                part.enter(state);
+                part.mark_unknown_agents(fleets);
             }
             if state == PartState::Gone {
                 // Their memory must not keep the same agents from returning.
-                let is_retained = |facts: &AgentFacts| silence < RETENTION && !self.full_shares.contains(facts.share);
+                let is_retained = |facts: &AgentFacts| silence < RETENTION && !self.full.contains(facts.share);
                 part.retain(|facts| is_retained(facts) || fleets.rollout_needs(facts));
             }
             self.generation += u64::from(has_changed || part.agents.len() != agents);
@@ -343,6 +343,7 @@ impl ReplicaParts {
             coverage: if is_complete { Coverage::Complete } else { Coverage::Partial },
             silent_replicas: silent.map(|holder| holder.replica.clone()).collect(),
             resumed_at: self.resumed_at,
+            full_shares: self.full.digests(),
         }
     }
 
@@ -358,7 +359,7 @@ impl ReplicaParts {
     /// Returns whether a replica that reports has a session with this agent.
     pub fn is_connected(&self, uid: InstanceUid) -> bool {
         let mut versions = self.parts.values().filter_map(|part| part.agents.get(&uid));
-        versions.any(|facts| facts.is_connected() && !facts.is_unknown())
+        versions.any(|facts| facts.is_connected() && facts.doubt != Some(Doubt::NoNews))
     }
 
     /// Returns whether a replica has reported everything since this time, but nothing about this agent.
@@ -396,7 +397,7 @@ impl Part {
         Self {
             agents: BTreeMap::new(),
             payments,
-            exhausted_shares: ShortShares::default(),
+            exhausted: RecentShortages::default(),
             unlisted: None,
             without_attributes: BTreeMap::new(),
             late_moves: BTreeSet::new(),
@@ -425,11 +426,7 @@ impl Part {
         wanted.take(WANTED_PER_RECEIPT).map(|(uid, _)| *uid.as_bytes()).collect()
     }
 
-    /// Changes the state. Returns whether it is new.
-    fn enter(&mut self, state: PartState) -> bool {
-        if state == self.state {
-            return false;
-        }
+    fn enter(&mut self, state: PartState) {
         self.state = state;
         if state == PartState::Gone {
             let left = ConditionFacts::next(None, AgentReason::ConnectionClosed, self.news_until);
@@ -437,28 +434,24 @@ impl Part {
                 Arc::make_mut(facts).connected = Some(left);
             }
         }
-        true
     }
 
-    fn doubts<'a>(&'a self, full_shares: &'a ShortShares, fleets: &'a FleetSnapshot) -> Doubts<'a> {
+    fn doubts<'a>(&'a self, fleets: &'a FleetSnapshot) -> Doubts<'a> {
         let unheard = match (self.state, &self.unlisted) {
             (PartState::Silent, _) => Unheard::All,
             (PartState::Reporting, Some(unlisted)) => Unheard::These(unlisted),
             (PartState::Reporting, None) | (PartState::Gone, _) => Unheard::Nobody,
         };
-        Doubts { unheard, full_shares, exhausted_shares: &self.exhausted_shares, fleets }
+        Doubts { unheard, exhausted: &self.exhausted, fleets }
     }
 
-    /// Decides again which agents are unknown. Returns whether that has changed.
-    fn mark_unknown_agents(&mut self, full_shares: &ShortShares, fleets: &FleetSnapshot) -> bool {
+    /// Decides again which agents are unknown.
+    fn mark_unknown_agents(&mut self, fleets: &FleetSnapshot) {
+        // The doubts need the rest of `self`.
         let mut agents = mem::take(&mut self.agents);
-        let doubts = self.doubts(full_shares, fleets);
-        let mut has_changed = false;
-        for facts in agents.values_mut() {
-            has_changed |= doubts.mark(facts);
-        }
+        let doubts = self.doubts(fleets);
+        agents.values_mut().for_each(|facts| doubts.mark(facts));
         self.agents = agents;
-        has_changed
     }
 
     fn retain(&mut self, is_needed: impl Fn(&AgentFacts) -> bool) {

@@ -312,7 +312,10 @@ impl Reporting<'_> {
     fn empty_batch(&mut self, listing: Listing) -> Batch {
         self.sequence += 1;
         let since_receipt = now().instant.saturating_duration_since(*self.confirmed_at.lock());
-        let shortages = self.reporter.table.budget.shortages();
+        let budget = &self.reporter.table.budget;
+        let mut shortages = budget.shortages();
+        // A large message or a burst can be refused although the share has room now.
+        shortages.full.extend(budget.take_refused_clients());
         Batch {
             replica: self.reporter.holder.clone(),
             sequence: self.sequence,

@@ -8,9 +8,7 @@ use jiff::Timestamp;
 use opamp::{InstanceUid, memory::MemoryBudget, shares::ShareKey, time::Now};
 use opamp_operator_api::{ObjectKey, reasons::AgentReason, remote_config::TemplateMode, rollout::HealthBaseline};
 use opamp_operator_core::{
-    agent_facts::{
-        AgentFacts, ConditionFacts, Coverage, Delivery, Doubt, News, RevisionFacts, SelectedBy, SessionFacts,
-    },
+    agent_facts::{AgentFacts, ConditionFacts, Coverage, Delivery, News, RevisionFacts, SelectedBy, SessionFacts},
     agent_summary::AgentSummary,
     fixtures::{facts, fleet, member, revision, summaries, with},
     fleets::{
@@ -434,19 +432,12 @@ fn agents_that_grow_after_their_share_is_full_add_little() {
 }
 
 #[test]
-fn agent_that_a_replica_may_have_refused_is_unknown_until_it_has_had_time_to_return() {
+fn news_names_a_full_share_until_its_agents_have_had_time_to_return() {
     let mut leader = Leader::listed();
-    let left = |agent| leader.ended(agent, AgentReason::ConnectionClosed);
-    let agents = [left(leader.updated_agent(1)), left(leader.agent(2)), leader.updated_agent(3)];
-    let full_shares = [agents[0].share.namespace].into();
-    leader.report("a", agents);
-    let batch = Batch { full_shares, ..leader.batch("b", Listing::Complete, []) };
+    let batch = Batch { full_shares: [7].into(), ..leader.batch("b", Listing::Complete, []) };
     leader.receive(batch).unwrap();
-    assert_eq!(leader.idle(89).states(), ["unknown", "disconnected", "connected"]);
-    assert_eq!(leader.agents()[0].doubt, Some(Doubt::NoMemory));
-    let generation = leader.parts.generation();
-    assert_eq!(leader.idle(1).states(), ["disconnected", "disconnected", "connected"]);
-    assert!(leader.parts.generation() > generation);
+    assert_eq!(leader.idle(89).review().full_shares, [7].into());
+    assert_eq!(leader.idle(1).review().full_shares, [].into());
 }
 
 #[test]
@@ -459,6 +450,7 @@ fn agents_whose_messages_a_replica_may_have_refused_are_unknown() {
     let batch = Batch { exhausted_shares, ..leader.batch("a", Listing::Complete, []) };
     leader.receive(batch).unwrap();
     assert_eq!(leader.states(), ["unknown", "connected", "connected"]);
+    assert!(leader.parts.is_connected(leader.agent(1).uid), "its object must stay");
     assert_eq!(leader.idle(90).states(), ["connected"; 3]);
 }
 
@@ -481,7 +473,7 @@ fn agents_of_a_stopped_replica_make_room_in_a_full_share_unless_a_rollout_needs_
     assert_eq!(leader.wait(4).agents().len(), 2);
     let batch = Batch { full_shares, ..leader.batch("b", Listing::Complete, []) };
     leader.receive(batch).unwrap();
-    assert_eq!(leader.states(), ["unknown"]);
+    assert_eq!(leader.agents().iter().map(|agent| agent.uid).collect::<Vec<_>>(), [leader.agent(2).uid]);
 }
 
 #[test]

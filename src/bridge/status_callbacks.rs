@@ -26,7 +26,7 @@ impl AgentViews for Bridge {
         state.view(&self.settings.own_namespace)
     }
 
-    fn have_replicas_room_for(&self, share: ShareKey) -> bool {
+    fn has_memory_for_object(&self, share: ShareKey) -> bool {
         !share.is_among(&self.full_shares.lock().at_any_replica)
     }
 

@@ -18,6 +18,7 @@
 use std::{
     collections::{BTreeSet, HashMap},
     hash::Hash,
+    mem,
     sync::Arc,
 };
 
@@ -40,14 +41,19 @@ const CLIENT_PERCENT_IN_TRANSIT: usize = 97;
 /// The margin of a client or a namespace, as a percentage of what it holds.
 const MARGIN_PERCENT: usize = 5;
 
-/// A client is full when it can grow by less than this part of what it holds. That is less than its margin allows.
+/// A client is full when it can grow by less than this part of what it holds. Its margin always lets it grow by
+/// 2.8 %, so greedy neighbours alone do not make it full.
 const FULL_DIVISOR: usize = 50;
 
-/// A client is exhausted when its messages in transit can have less than this part of what it holds.
+/// A client is exhausted when its messages in transit can have less than this part of what it holds. A full client
+/// still has four times as much.
 const EXHAUSTED_DIVISOR: usize = 200;
 
 /// A namespace is full when a new client cannot get this many bytes: a connection and a session with large reports.
 const NEW_CLIENT_BYTES: usize = 128 << 10;
+
+/// Limits the memory of a budget whose refused clients nobody asks for.
+const MAX_REFUSED_CLIENTS: usize = 1_000;
 
 /// Who lacks memory, by the digests in [`ShareKey`].
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -79,6 +85,8 @@ struct Ledger {
     /// By the digest in [`ShareKey`].
     namespaces: Holdings<u64>,
     refusals: u64,
+    /// See [`MemoryBudget::take_refused_clients`].
+    refused_clients: BTreeSet<u64>,
 }
 
 /// The part of the budget that belongs to a client or a namespace, in bytes.
@@ -217,6 +225,12 @@ impl MemoryBudget {
         self.0.lock().refusals += 1;
     }
 
+    /// Returns the digests of the clients whose reservations were refused since the last call, at most 1,000.
+    #[must_use]
+    pub fn take_refused_clients(&self) -> BTreeSet<u64> {
+        mem::take(&mut self.0.lock().refused_clients)
+    }
+
     /// Returns who lacks memory now.
     #[must_use]
     pub fn shortages(&self) -> Shortages {
@@ -325,6 +339,9 @@ impl Reservation {
         let mut ledger = self.account.budget.0.lock();
         if bytes.saturating_sub(self.bytes) > ledger.room(self.account.key, client_percent) {
             ledger.refusals += 1;
+            if ledger.refused_clients.len() < MAX_REFUSED_CLIENTS {
+                ledger.refused_clients.insert(self.account.key.client);
+            }
             return Err(OverBudget);
         }
         ledger.replace(self.account.key, self.bytes, bytes);
@@ -506,6 +523,15 @@ mod tests {
         let _sessions: Vec<_> = (0..).map_while(reserve).collect();
         let full = [ShareKey::of("", Some("shop")).namespace].into();
         assert_eq!(budget.shortages(), Shortages { full, exhausted: BTreeSet::new() });
+    }
+
+    #[test]
+    fn budget_names_a_refused_client_once_even_if_its_share_has_room() {
+        let budget = MemoryBudget::new(LIMIT);
+        let token = account(&budget, "shop", "token");
+        assert!(token.reserve_in_transit(LIMIT).is_err());
+        assert_eq!(budget.take_refused_clients(), [token.key().client].into());
+        assert_eq!(budget.take_refused_clients(), [].into());
     }
 
     #[test]

@@ -60,7 +60,7 @@ pub trait AgentViews: Send + Sync + 'static {
     fn view(&self, uid: &InstanceUid) -> Option<AgentView>;
 
     /// Returns whether each replica has memory for a further object of this share.
-    fn have_replicas_room_for(&self, share: ShareKey) -> bool;
+    fn has_memory_for_object(&self, share: ShareKey) -> bool;
 
     /// Reports the status of an object that existed before the agent connected here. The writer reads the object once
     /// before the first write, and again if another replica's session claims it before that. See

@@ -163,7 +163,7 @@ impl AgentWrite<'_> {
         let client = view.connection.identity.client_key(view.connection.remote_address.ip());
         let payer = ShareKey::of(&client, view.connection.identity.namespace());
         // Nobody can approve an agent without an object, and their number is limited.
-        let lacks_memory = !views.have_replicas_room_for(payer) && view.acceptance != Acceptance::Pending;
+        let lacks_memory = !views.has_memory_for_object(payer) && view.acceptance != Acceptance::Pending;
         let mut quota = writer.quota.lock();
         // Otherwise a new object would count twice: as a reservation, and in the cache.
         quota.created(|uid| !cache.get(uid).is_empty());

@@ -82,6 +82,12 @@ impl Members {
         if self.news.coverage != other.news.coverage || self.news.silent_replicas != other.news.silent_replicas {
             return true;
         }
+        let may_have_refused = |news: &News| news.may_have_refused(&fleet.namespace, self.of(fleet));
+        if self.news.full_shares != other.news.full_shares
+            && may_have_refused(&self.news) != may_have_refused(&other.news)
+        {
+            return true;
+        }
         !Arc::ptr_eq(&self.fleets, &other.fleets) && self.of(fleet) != other.of(fleet)
     }
 }

@@ -406,6 +406,7 @@ impl AgentFacts {
 
     /// Keeps only a few words of each error, to save memory.
     pub fn shorten_errors(&mut self) {
+        /// Enough to recognise an error, and little beside the fixed size of the facts.
         const SHORT_BYTES: usize = 80;
         let refusal =
             if let OfferProgress::Refused(refusal) = &mut self.progress { Some(&mut refusal.message) } else { None };

@@ -63,7 +63,7 @@ impl TableEntry {
         if self.is_unknown {
             for condition in conditions.iter_mut().filter(|it| it.type_ == ConditionType::Connected.as_str()) {
                 condition.status = "Unknown".into();
-                condition.message = "the leader has no recent news".into();
+                condition.message = "the leader has no recent news, or the operator lacks memory".into();
             }
         }
         conditions

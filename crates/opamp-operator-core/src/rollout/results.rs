@@ -45,6 +45,8 @@ pub(super) struct StepResults {
     pub deadline: Option<Timestamp>,
     /// When the step has taken too long.
     pub timeout: Timestamp,
+    /// The agents that would have failed, if the operator had not lacked memory.
+    maybe_refused: i64,
     /// The connected agents that only later steps reach.
     waiting: i64,
     /// The agents that have left the step without blame. The previous leader may still have counted them.
@@ -70,6 +72,10 @@ impl StepResults {
         }
         results.add_lost(step, &criteria);
         results.tolerated = results.tolerated_failures(step);
+        // They matter only if their failure would stop the step.
+        if results.counts.failed + results.maybe_refused > results.tolerated {
+            results.unknown += results.maybe_refused;
+        }
         results
     }
 
@@ -122,6 +128,10 @@ impl StepResults {
                 self.counts.pending += agents;
                 self.unknown += agents;
             }
+            Verdict::MaybeRefused => {
+                self.counts.pending += agents;
+                self.maybe_refused += agents;
+            }
             Verdict::Soaking(until) => {
                 self.counts.soaking += agents;
                 self.add_pending(*until, agents);
@@ -145,8 +155,12 @@ impl StepResults {
         }
         // They have the same time to return as those that have disconnected. Some of them may poll.
         let may_return = criteria.now < after(criteria.observed_since, RETURN_PERIOD);
+        let namespace = step.fleet.metadata.namespace.as_deref().unwrap_or_default();
+        let may_be_refused = step.inputs.news.may_have_refused(namespace, step.inputs.members);
         let verdict = if may_return || step.inputs.news.coverage == Coverage::Partial {
             Verdict::Unknown
+        } else if may_be_refused {
+            Verdict::MaybeRefused
         } else {
             criteria.fails_if_it_lasts(criteria.observed_since, Failure::late(LOST_MESSAGE))
         };
@@ -200,6 +214,7 @@ fn criteria<'a>(step: &Step<'a>, order: &AgentOrder) -> StepCriteria<'a> {
         step_started_at: step.started_at(),
         observed_since: step.started_at().max(step.inputs.leading_since),
         resumed_at: step.inputs.news.resumed_at,
+        full_shares: &step.inputs.news.full_shares,
         timeout: Timestamp::MAX,
         now: step.inputs.news.until,
     };

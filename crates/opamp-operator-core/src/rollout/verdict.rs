@@ -1,7 +1,7 @@
 //! Decides from its facts whether the update has succeeded on an agent. In each function, the first rule that applies
 //! decides.
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, collections::BTreeSet, time::Duration};
 
 use jiff::Timestamp;
 use opamp::{offers::OfferKind, session::SILENCE_LIMIT};
@@ -28,7 +28,7 @@ pub(super) const DEAD_SOCKET_PERIOD: Duration = Duration::from_secs(60);
 /// The result of the update on one agent.
 pub(super) enum Verdict<'a> {
     NotCounted,
-    /// Its replica is silent.
+    /// Its replica is silent, or the operator lacks memory for it.
     Unknown,
     Succeeded,
     /// It runs the update without a problem, and succeeds at this time.
@@ -36,6 +36,8 @@ pub(super) enum Verdict<'a> {
     /// The verdict changes at this time, unless the agent reports something before.
     Pending(Timestamp),
     Failed(Failure<'a>),
+    /// It has missed a deadline, but the operator may have refused it for lack of memory.
+    MaybeRefused,
 }
 
 /// Why an agent has failed.
@@ -102,6 +104,8 @@ pub(super) struct StepCriteria<'a> {
     pub observed_since: Timestamp,
     /// When a replica has last returned from a long silence. Its agents could not be served meanwhile.
     pub resumed_at: Option<Timestamp>,
+    /// See [`News::full_shares`](crate::agent_facts::News::full_shares).
+    pub full_shares: &'a BTreeSet<u64>,
     /// When all agents that are still pending have failed.
     pub timeout: Timestamp,
     /// The time until which the facts are complete.
@@ -111,6 +115,17 @@ pub(super) struct StepCriteria<'a> {
 impl StepCriteria<'_> {
     /// Returns the verdict of an agent in the step.
     pub fn verdict<'a>(&self, agent: &'a AgentFacts, progress: &OfferProgress) -> Verdict<'a> {
+        let verdict = self.verdict_if_served(agent, progress);
+        let may_be_refused = agent.share.is_among(self.full_shares) && !self.has_reported_failure(agent);
+        if may_be_refused && matches!(verdict, Verdict::Failed(_)) { Verdict::MaybeRefused } else { verdict }
+    }
+
+    fn has_reported_failure(&self, agent: &AgentFacts) -> bool {
+        let Some(revision) = self.offered(agent) else { return false };
+        agent.refuses() || is_crash_loop(revision, self.now) || is_unhealthy(agent, revision)
+    }
+
+    fn verdict_if_served<'a>(&self, agent: &'a AgentFacts, progress: &OfferProgress) -> Verdict<'a> {
         let verdict = match self.offered(agent) {
             Some(revision) if agent.awaits_delivery() => self.before_delivery(agent, revision),
             Some(revision) => self.with_update(agent, revision, progress),

@@ -32,7 +32,7 @@ struct Views {
 }
 
 impl AgentViews for Views {
-    fn have_replicas_room_for(&self, _share: opamp::shares::ShareKey) -> bool {
+    fn has_memory_for_object(&self, _share: opamp::shares::ShareKey) -> bool {
         true
     }
 

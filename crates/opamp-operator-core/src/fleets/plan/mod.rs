@@ -352,8 +352,7 @@ fn reasons(
         rollout_message =
             format!("no news from replica {}: {rollout_message}", observed.news.silent_replicas.join(", "));
     }
-    let lacks_memory = || observed.members.iter().any(|member| member.doubt == Some(Doubt::NoMemory));
-    if rollout == FleetReason::AgentsUnknown && lacks_memory() {
+    if rollout == FleetReason::AgentsUnknown && lacks_memory(fleet, observed) {
         rollout_message = format!(
             "the operator lacks memory for agents of this fleet: {rollout_message}. Raise the memory limit of the \
              operator, or connect fewer agents"
@@ -385,6 +384,12 @@ fn reasons(
         reasons.push((rollout, rollout_message));
     }
     reasons
+}
+
+fn lacks_memory(fleet: &AgentFleet, observed: &ObservedFleetState<'_>) -> bool {
+    let namespace = fleet.metadata.namespace.as_deref().unwrap_or_default();
+    observed.news.may_have_refused(namespace, observed.members)
+        || observed.members.iter().any(|member| member.doubt == Some(Doubt::NoMemory))
 }
 
 /// Adds the Secrets that wait to the most important message. They alone keep a fleet from being ready.

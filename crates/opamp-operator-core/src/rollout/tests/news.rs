@@ -359,3 +359,53 @@ fn newcomers_do_not_make_a_fleet_ready_while_a_replica_may_hold_members_without_
     fleet.forget(0);
     assert_eq!(fleet.run(5), AgentsUnknown);
 }
+
+/// Returns [`with_canary`], but the share of the agents is full, and no failure is tolerated.
+fn with_canary_in_a_full_share() -> (ScriptedFleet, usize) {
+    let (mut fleet, canary) = with_canary();
+    fleet.fleet.spec.rollout.max_failures = IntOrString::Int(0);
+    fleet.full_shares = [fleet.agent(canary).share.client].into();
+    (fleet, canary)
+}
+
+#[test]
+fn agent_that_stays_away_or_stops_polling_fails_only_once_its_share_has_room() {
+    for polls in [false, true] {
+        let (mut fleet, canary) = with_canary_in_a_full_share();
+        if polls {
+            fleet.poll(canary);
+        } else {
+            fleet.set_connected([canary], ConditionStatus::False);
+        }
+        assert_eq!((fleet.run(3_600), fleet.received["second"].len()), (AgentsUnknown, 1), "polls: {polls}");
+        fleet.full_shares.clear();
+        assert_eq!(fleet.run(5), RolledBack, "polls: {polls}");
+    }
+}
+
+#[test]
+fn unhealthy_agent_fails_in_a_full_share() {
+    let (mut fleet, canary) = with_canary_in_a_full_share();
+    fleet.agent(canary).healthy = Some(ConditionFacts::next(None, AgentReason::ReportedUnhealthy, fleet.now));
+    assert_eq!(fleet.run(35), RolledBack);
+}
+
+#[test]
+fn lost_canary_does_not_fail_while_replicas_may_refuse_it() {
+    let (mut fleet, canary) = with_two_canaries_and_a_new_leader();
+    fleet.full_shares = [fleet.forget(canary).share.client].into();
+    assert_eq!(fleet.run(3_600), AgentsUnknown);
+    fleet.full_shares.clear();
+    assert_eq!(fleet.run(5), RolledBack);
+}
+
+#[test]
+fn step_does_not_wait_for_a_refused_agent_whose_failure_it_would_tolerate() {
+    let steps = json!([{"agents": 10, "soak": "60s"}, {"agents": "100%"}]);
+    let mut fleet = ScriptedFleet::with(20, &json!({"steps": steps, "progressDeadline": "30s", "maxFailures": 2}));
+    fleet.edit("second").run(10);
+    let canary = fleet.having("second")[0];
+    fleet.full_shares = [fleet.agent(canary).share.client].into();
+    fleet.set_connected([canary], ConditionStatus::False);
+    assert_eq!(fleet.run(120), Completed);
+}

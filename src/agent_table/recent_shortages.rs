@@ -1,7 +1,7 @@
 //! The shares that have lacked memory a moment ago. What their agents seem to do may be the operator's fault.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -12,25 +12,21 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(90);
 
 /// When each client or namespace was last named, by its digest in [`ShareKey`].
 #[derive(Default)]
-pub(super) struct ShortShares(HashMap<u64, Instant>);
+pub(super) struct RecentShortages(BTreeMap<u64, Instant>);
 
-impl ShortShares {
-    /// Records the shares that lack memory now.
-    pub fn record(&mut self, shares: &BTreeSet<u64>, now: Instant) {
+impl RecentShortages {
+    /// Records the shares that lack memory now, and forgets those whose agents have had time to recover. Returns
+    /// whether a share has come or gone.
+    pub fn update(&mut self, shares: &BTreeSet<u64>, now: Instant) -> bool {
+        let before = self.0.len();
         self.0.extend(shares.iter().map(|share| (*share, now)));
-    }
-
-    /// Forgets the shares whose agents have had time to recover.
-    pub fn expire(&mut self, now: Instant) {
+        let with_new = self.0.len();
         self.0.retain(|_, named_at| now.saturating_duration_since(*named_at) < RECOVERY_PERIOD);
+        with_new != before || with_new != self.0.len()
     }
 
     pub fn digests(&self) -> BTreeSet<u64> {
         self.0.keys().copied().collect()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
     }
 
     pub fn contains(&self, share: ShareKey) -> bool {
