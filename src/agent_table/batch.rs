@@ -23,12 +23,9 @@ pub struct Batch {
     pub backlog: Duration,
     /// Whether the replica is cut off, so that its agents do not get what the leader decides.
     pub is_cut_off: bool,
-    /// The replica's [`Shortages::full`](opamp::memory::Shortages::full), and the clients that it has just refused.
+    /// The replica's [full shares](opamp::memory::MemoryBudget::full_shares), and the clients that it has just refused.
     #[serde(default)]
     pub full_shares: BTreeSet<u64>,
-    /// The replica's [`Shortages::exhausted`](opamp::memory::Shortages::exhausted).
-    #[serde(default)]
-    pub exhausted_shares: BTreeSet<u64>,
     #[serde(with = "shared_facts")]
     pub changed: Vec<Arc<AgentFacts>>,
     /// Like `changed`, but without the attributes, which are those of the last batch with the agent. Otherwise a
@@ -72,7 +69,7 @@ pub struct Receipt {
     pub full_shares: FullShares,
 }
 
-/// The shares that must not grow, as in [`Shortages::full`](opamp::memory::Shortages::full). The leader can refuse no
+/// The [full shares](opamp::memory::MemoryBudget::full_shares). The leader can refuse no
 /// facts, and no replica can refuse an Agent object. So their sources must stop.
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub struct FullShares {

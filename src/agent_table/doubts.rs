@@ -9,8 +9,6 @@ use opamp_operator_core::{
     fleets::FleetSnapshot,
 };
 
-use super::recent_shortages::RecentShortages;
-
 /// The agents about which a replica owes news.
 #[derive(Clone, Copy)]
 pub(super) enum Unheard<'a> {
@@ -22,8 +20,6 @@ pub(super) enum Unheard<'a> {
 /// The reasons to distrust what a replica has said.
 pub(super) struct Doubts<'a> {
     pub unheard: Unheard<'a>,
-    /// The shares that are exhausted at this replica.
-    pub exhausted: &'a RecentShortages,
     pub fleets: &'a FleetSnapshot,
 }
 
@@ -40,7 +36,7 @@ impl Doubts<'_> {
         if self.lacks_news(facts) {
             return Some(Doubt::NoNews);
         }
-        self.lacks_memory(facts).then_some(Doubt::NoMemory)
+        lacks_memory(facts).then_some(Doubt::NoMemory)
     }
 
     fn lacks_news(&self, facts: &AgentFacts) -> bool {
@@ -52,19 +48,19 @@ impl Doubts<'_> {
         // An agent that has left during a rollout may have returned, and must not fail.
         is_unheard && (facts.is_connected() || self.fleets.rollout_needs(facts))
     }
+}
 
-    fn lacks_memory(&self, facts: &AgentFacts) -> bool {
-        if !facts.is_connected() {
-            return false;
-        }
-        // Nobody can tell what the fleet offers to it.
-        if facts.lacks_attributes {
-            return true;
-        }
-        if facts.config_reason() == Some(AgentReason::OfferOverBudget) {
-            return true;
-        }
-        // A refused message may have reported a failure.
-        self.exhausted.contains(facts.share)
+fn lacks_memory(facts: &AgentFacts) -> bool {
+    if !facts.is_connected() {
+        return false;
     }
+    // Nobody can tell what the fleet offers to it.
+    if facts.lacks_attributes {
+        return true;
+    }
+    // The report may have been about a failure.
+    if facts.is_report_refused {
+        return true;
+    }
+    facts.config_reason() == Some(AgentReason::OfferOverBudget)
 }

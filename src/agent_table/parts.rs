@@ -64,8 +64,6 @@ pub(super) struct ReplicaParts {
 struct Part {
     agents: BTreeMap<InstanceUid, Arc<AgentFacts>>,
     payments: Payments,
-    /// The shares whose messages the replica may have refused.
-    exhausted: RecentShortages,
     /// The agents from before the current listing that it has not repeated yet. `None` after the listing.
     unlisted: Option<HashSet<InstanceUid>>,
     /// The agents whose attributes did not fit into the memory, and their size in bytes. Connected ones are unknown,
@@ -124,7 +122,6 @@ impl ReplicaParts {
             backlog,
             is_cut_off,
             full_shares,
-            exhausted_shares,
             changed,
             with_same_attributes,
             removed,
@@ -142,11 +139,10 @@ impl ReplicaParts {
         // Without this part, `self.parts` has only the other replicas.
         let mut part = self.parts.remove(&replica).unwrap_or_else(|| Part::new(self.payments_for(sender), now));
         self.full.update(&full_shares, now.instant);
-        let has_other_shortages = part.exhausted.update(&exhausted_shares, now.instant);
         let created_at = created_at.map_or(now.wall, |created_at| created_at.min(now.wall));
         let was_held_up = now.wall.duration_since(created_at).unsigned_abs() >= SILENCE_LIMIT;
         let state = if is_cut_off || was_held_up { PartState::Silent } else { PartState::Reporting };
-        let has_other_doubts = has_other_shortages || part.state != state || listing == Listing::Begins;
+        let has_other_doubts = part.state != state || listing == Listing::Begins;
         let mut has_changed = changed.len() + with_same_attributes.len() + removed.len() > 0 || has_other_doubts;
         if listing == Listing::Begins {
             part.unlisted = Some(part.agents.keys().copied().collect());
@@ -186,8 +182,7 @@ impl ReplicaParts {
         has_changed |= !part.late_moves.is_empty();
         receipt.moved.extend(self.continue_late_moves(&mut part, fleets));
         receipt.wanted = part.wanted_attributes();
-        receipt.full_shares =
-            FullShares { at_leader: self.budget.shortages().full, at_any_replica: self.full.digests() };
+        receipt.full_shares = FullShares { at_leader: self.budget.full_shares(), at_any_replica: self.full.digests() };
         self.parts.insert(replica, part);
         self.generation += u64::from(has_changed);
         Ok(receipt)
@@ -260,7 +255,7 @@ impl ReplicaParts {
             self.budget.count_refusal();
         }
         facts.lacks_attributes = part.without_attributes.contains_key(&facts.uid);
-        if !part.payments.account(facts).has_room_in_transit() {
+        if part.payments.account(facts).is_overdrawn() {
             facts.shorten_errors();
         }
     }
@@ -397,7 +392,6 @@ impl Part {
         Self {
             agents: BTreeMap::new(),
             payments,
-            exhausted: RecentShortages::default(),
             unlisted: None,
             without_attributes: BTreeMap::new(),
             late_moves: BTreeSet::new(),
@@ -442,7 +436,7 @@ impl Part {
             (PartState::Reporting, Some(unlisted)) => Unheard::These(unlisted),
             (PartState::Reporting, None) | (PartState::Gone, _) => Unheard::Nobody,
         };
-        Doubts { unheard, exhausted: &self.exhausted, fleets }
+        Doubts { unheard, fleets }
     }
 
     /// Decides again which agents are unknown.

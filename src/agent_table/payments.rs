@@ -32,7 +32,7 @@ impl Payments {
         }
         let is_unchanged = previous.is_some_and(|previous| previous.attributes == facts.attributes);
         // A few usual agents arrive after the share is full, because their replica does not know that yet.
-        facts.has_usual_attributes() && (is_unchanged || account.has_room_in_transit())
+        facts.has_usual_attributes() && (is_unchanged || !account.is_overdrawn())
     }
 
     pub fn charge(&mut self, facts: &AgentFacts) {

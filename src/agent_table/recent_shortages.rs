@@ -15,14 +15,10 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(90);
 pub(super) struct RecentShortages(BTreeMap<u64, Instant>);
 
 impl RecentShortages {
-    /// Records the shares that lack memory now, and forgets those whose agents have had time to recover. Returns
-    /// whether a share has come or gone.
-    pub fn update(&mut self, shares: &BTreeSet<u64>, now: Instant) -> bool {
-        let before = self.0.len();
+    /// Records the shares that lack memory now, and forgets those whose agents have had time to recover.
+    pub fn update(&mut self, shares: &BTreeSet<u64>, now: Instant) {
         self.0.extend(shares.iter().map(|share| (*share, now)));
-        let with_new = self.0.len();
         self.0.retain(|_, named_at| now.saturating_duration_since(*named_at) < RECOVERY_PERIOD);
-        with_new != before || with_new != self.0.len()
     }
 
     pub fn digests(&self) -> BTreeSet<u64> {

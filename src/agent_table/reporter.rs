@@ -313,9 +313,9 @@ impl Reporting<'_> {
         self.sequence += 1;
         let since_receipt = now().instant.saturating_duration_since(*self.confirmed_at.lock());
         let budget = &self.reporter.table.budget;
-        let mut shortages = budget.shortages();
+        let mut full_shares = budget.full_shares();
         // A large message or a burst can be refused although the share has room now.
-        shortages.full.extend(budget.take_refused_clients());
+        full_shares.extend(budget.take_refused_clients());
         Batch {
             replica: self.reporter.holder.clone(),
             sequence: self.sequence,
@@ -323,8 +323,7 @@ impl Reporting<'_> {
             created_at: self.accepted_at.and_then(|accepted_at| accepted_at.checked_add(since_receipt).ok()),
             backlog: self.reporter.stalls.unread_for(now()),
             is_cut_off: self.reporter.table.fleets.contact() == Contact::CutOff,
-            full_shares: shortages.full,
-            exhausted_shares: shortages.exhausted,
+            full_shares,
             changed: Vec::new(),
             with_same_attributes: Vec::new(),
             removed: Vec::new(),

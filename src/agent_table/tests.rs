@@ -5,7 +5,7 @@ use std::{
 };
 
 use jiff::Timestamp;
-use opamp::{InstanceUid, memory::MemoryBudget, shares::ShareKey, time::Now};
+use opamp::{InstanceUid, memory::MemoryBudget, time::Now};
 use opamp_operator_api::{ObjectKey, reasons::AgentReason, remote_config::TemplateMode, rollout::HealthBaseline};
 use opamp_operator_core::{
     agent_facts::{AgentFacts, ConditionFacts, Coverage, Delivery, News, RevisionFacts, SelectedBy, SessionFacts},
@@ -101,7 +101,6 @@ impl Leader {
             backlog: Duration::ZERO,
             is_cut_off: false,
             full_shares: BTreeSet::new(),
-            exhausted_shares: BTreeSet::new(),
             changed,
             with_same_attributes: Vec::new(),
             removed: Vec::new(),
@@ -441,17 +440,11 @@ fn news_names_a_full_share_until_its_agents_have_had_time_to_return() {
 }
 
 #[test]
-fn agents_whose_messages_a_replica_may_have_refused_are_unknown() {
+fn agent_whose_report_was_refused_is_unknown_but_keeps_its_object() {
     let mut leader = Leader::listed();
-    let of_other_client = AgentFacts { share: ShareKey::of("other", Some("telemetry")), ..leader.agent(2) };
-    let exhausted_shares = [leader.agent(1).share.client].into();
-    leader.report("a", [leader.agent(1), of_other_client]);
-    leader.report("b", [leader.agent(3)]);
-    let batch = Batch { exhausted_shares, ..leader.batch("a", Listing::Complete, []) };
-    leader.receive(batch).unwrap();
-    assert_eq!(leader.states(), ["unknown", "connected", "connected"]);
-    assert!(leader.parts.is_connected(leader.agent(1).uid), "its object must stay");
-    assert_eq!(leader.idle(90).states(), ["connected"; 3]);
+    leader.report("a", [AgentFacts { is_report_refused: true, ..leader.agent(1) }, leader.agent(2)]);
+    assert_eq!(leader.states(), ["unknown", "connected"]);
+    assert!(leader.parts.is_connected(leader.agent(1).uid));
 }
 
 #[test]

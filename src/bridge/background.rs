@@ -177,7 +177,7 @@ impl Bridge {
     /// their share of the memory is.
     pub(super) async fn sweep(&self) {
         let is_nearly_full = self.agents.is_nearly_full();
-        let mut full_shares = self.settings.memory.shortages().full;
+        let mut full_shares = self.settings.memory.full_shares();
         full_shares.extend(&self.full_shares.lock().at_leader);
         let second_poll_timeout = if is_nearly_full { SECOND_POLL_TIMEOUT } else { SILENCE_LIMIT };
         in_batches(self.agents.uids(), |uid| {

@@ -28,10 +28,6 @@ use super::{
     rejection::retry_later,
 };
 
-/// A message of this size adds almost nothing to a session, so the bridge accepts it even from a client that has used
-/// up its memory. A heartbeat, a goodbye and the status of an offer fit.
-const SHORT_MESSAGE_BYTES: usize = 128;
-
 impl Agents for Bridge {
     fn authenticate<'a>(
         &'a self,
@@ -57,15 +53,13 @@ impl Agents for Bridge {
     }
 
     fn receive(&self, connection: &Arc<Connection>, payload: Bytes, now: Now) -> Exchange {
-        let is_short = payload.len() <= SHORT_MESSAGE_BYTES;
         let inbound = match self.decode_message(connection, payload) {
             Ok(inbound) => inbound,
             Err(violation) => return self.reject_message(connection, &violation, now),
         };
         let uid = inbound.uid;
         let client = AgentClient::of(connection);
-        let fits_here = is_short || self.settings.memory.account(connection.share).has_room_in_transit();
-        if !fits_here || !self.leader_has_room_for(uid, connection.share) {
+        if !self.leader_has_room_for(uid, connection.share) {
             self.settings.memory.count_refusal();
             return self.reject_over_budget(&client, uid);
         }
@@ -147,6 +141,7 @@ impl Bridge {
         // The slow steps come first, while the agent is not locked.
         let request = self.parse_request(&inbound);
         self.redact(&agent, client, &mut inbound);
+        self.fit_report(&agent, client, &mut inbound, now)?;
         let files = self.render(&agent, client, inbound.message.agent_description.as_ref().map(attributes));
 
         let decided = self.update_agent(&agent, Some(client), |update| {
@@ -166,6 +161,24 @@ impl Bridge {
             send = vec![unavailable(uid, reason, RETRY_AFTER_OVERLOAD)];
         }
         Ok(Exchange { send, instance_uid: Some(uid), violation, then: ConnectionAction::Continue })
+    }
+
+    /// Keeps a message from making a session grow whose share is overdrawn.
+    fn fit_report(
+        &self,
+        agent: &SharedAgent,
+        client: &AgentClient,
+        inbound: &mut Inbound,
+        now: Now,
+    ) -> Result<(), AuthorizationError> {
+        let state = agent.lock();
+        if !state.memory.account().is_overdrawn() || state.session.fit_report(&mut inbound.message, now).is_ok() {
+            return Ok(());
+        }
+        drop(state);
+        self.settings.memory.count_refusal();
+        self.update_agent(agent, None, |update| update.refuse_report(client));
+        Err(AuthorizationError::OverBudget)
     }
 
     /// Keeps nothing about an agent that cannot even wait for approval.

@@ -13,7 +13,7 @@
 //!
 //! A client can exceed its share with what cannot be refused ([`Reservation::record`]). That does not shrink the shares
 //! of others, or the client could lock them out. So all reservations together can exceed the budget by this much.
-//! [`MemoryBudget::shortages`] names those who must not cause more of it.
+//! [`MemoryBudget::full_shares`] names those who must not cause more of it.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -35,7 +35,8 @@ const NAMESPACE_PERCENT: usize = 85;
 const CLIENT_PERCENT: usize = 95;
 
 /// With its messages in transit, a client may take this percentage. So the agents of a client that has used up its
-/// share can still report. The rest must hold a few large messages of the namespace's other clients.
+/// share can still report. The rest must hold a few large messages of the namespace's other clients. A client that has
+/// exceeded its share keeps the difference to [`CLIENT_PERCENT`] for its messages.
 const CLIENT_PERCENT_IN_TRANSIT: usize = 97;
 
 /// The margin of a client or a namespace, as a percentage of what it holds.
@@ -45,25 +46,11 @@ const MARGIN_PERCENT: usize = 5;
 /// 2.8 %, so greedy neighbours alone do not make it full.
 const FULL_DIVISOR: usize = 50;
 
-/// A client is exhausted when its messages in transit can have less than this part of what it holds. A full client
-/// still has four times as much.
-const EXHAUSTED_DIVISOR: usize = 200;
-
 /// A namespace is full when a new client cannot get this many bytes: a connection and a session with large reports.
 const NEW_CLIENT_BYTES: usize = 128 << 10;
 
 /// Limits the memory of a budget whose refused clients nobody asks for.
 const MAX_REFUSED_CLIENTS: usize = 1_000;
-
-/// Who lacks memory, by the digests in [`ShareKey`].
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Shortages {
-    /// The clients and namespaces whose new connections and sessions are refused, or will be soon. A namespace stands
-    /// for all its clients, so this set stays small.
-    pub full: BTreeSet<u64>,
-    /// The clients whose messages and offers are refused, too.
-    pub exhausted: BTreeSet<u64>,
-}
 
 /// Error returned when memory is not granted. The text is for users, and names nothing of other tenants.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
@@ -97,11 +84,36 @@ struct Holding {
     /// What is held and its margin, as far as the share has covered them. Others cannot take it, so the share never
     /// falls below it.
     claim: usize,
+    /// The part of a client's reservations that is for messages in transit.
+    in_transit: usize,
+}
+
+/// What a reservation is for.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Purpose {
+    Keeping,
+    Transit,
+}
+
+/// The size and the purpose of a reservation.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+struct Amount {
+    bytes: usize,
+    purpose: Purpose,
+}
+
+impl Amount {
+    fn in_transit(self) -> usize {
+        match self.purpose {
+            Purpose::Keeping => 0,
+            Purpose::Transit => self.bytes,
+        }
+    }
 }
 
 impl Holding {
     fn new(held: usize, share: usize) -> Self {
-        Self { held, claim: held.saturating_add(held / 100 * MARGIN_PERCENT).min(share) }
+        Self { held, claim: held.saturating_add(held / 100 * MARGIN_PERCENT).min(share), in_transit: 0 }
     }
 
     /// Returns the share, if others claim `by_others` of `total`.
@@ -145,41 +157,48 @@ impl Ledger {
         self.room_of(self.clients.get(key), self.namespaces.get(key.namespace), client_percent)
     }
 
+    /// Returns how many more bytes a client may have in transit.
+    fn room_in_transit(&self, key: ShareKey) -> usize {
+        let (client, namespace) = (self.clients.get(key), self.namespaces.get(key.namespace));
+        let percent = self.shares(client, namespace).client / CLIENT_PERCENT_IN_TRANSIT;
+        let guaranteed = percent * (CLIENT_PERCENT_IN_TRANSIT - CLIENT_PERCENT);
+        self.room_of(client, namespace, CLIENT_PERCENT_IN_TRANSIT).max(guaranteed.saturating_sub(client.in_transit))
+    }
+
     fn room_of(&self, client: Holding, namespace: Holding, client_percent: usize) -> usize {
         let ceiling = self.shares(client, namespace).client / CLIENT_PERCENT_IN_TRANSIT * client_percent;
         ceiling.saturating_sub(client.held)
     }
 
-    fn shortages(&self) -> Shortages {
-        let mut shortages = Shortages::default();
+    fn full_shares(&self) -> BTreeSet<u64> {
+        let mut full = BTreeSet::new();
         // Each share then has most of the other half. This saves a look at all clients.
         if self.claimed < self.limit / 2 {
-            return shortages;
+            return full;
         }
         for (key, &client) in &self.clients.0 {
             let namespace = self.namespaces.get(key.namespace);
             if self.room_of(Holding::default(), namespace, CLIENT_PERCENT) < NEW_CLIENT_BYTES {
-                shortages.full.insert(key.namespace);
+                full.insert(key.namespace);
             } else if self.room_of(client, namespace, CLIENT_PERCENT) < client.held / FULL_DIVISOR {
-                shortages.full.insert(key.client);
-            }
-            if self.room_of(client, namespace, CLIENT_PERCENT_IN_TRANSIT) < client.held / EXHAUSTED_DIVISOR {
-                shortages.exhausted.insert(key.client);
+                full.insert(key.client);
             }
         }
-        shortages
+        full
     }
 
     /// Replaces one reservation of a client with another.
-    fn replace(&mut self, key: ShareKey, previous: usize, next: usize) {
+    fn replace(&mut self, key: ShareKey, previous: Amount, next: Amount) {
         let (old_client, old_namespace) = (self.clients.get(key), self.namespaces.get(key.namespace));
         let shares = self.shares(old_client, old_namespace);
-        let client = Holding::new(old_client.held - previous + next, shares.client);
+        let in_transit = old_client.in_transit - previous.in_transit() + next.in_transit();
+        let client =
+            Holding { in_transit, ..Holding::new(old_client.held - previous.bytes + next.bytes, shares.client) };
         let namespace = Holding::new(old_namespace.held - old_client.claim + client.claim, shares.namespace);
         self.clients.set(key, client);
         self.namespaces.set(key.namespace, namespace);
         self.claimed = self.claimed - old_namespace.claim + namespace.claim;
-        self.used = self.used - previous + next;
+        self.used = self.used - previous.bytes + next.bytes;
     }
 }
 
@@ -231,10 +250,11 @@ impl MemoryBudget {
         mem::take(&mut self.0.lock().refused_clients)
     }
 
-    /// Returns who lacks memory now.
+    /// Returns the clients and namespaces whose new connections and sessions are refused, or will be soon, by their
+    /// digests in [`ShareKey`]. A namespace stands for all its clients, so the set stays small.
     #[must_use]
-    pub fn shortages(&self) -> Shortages {
-        self.0.lock().shortages()
+    pub fn full_shares(&self) -> BTreeSet<u64> {
+        self.0.lock().full_shares()
     }
 }
 
@@ -270,16 +290,16 @@ impl MemoryAccount {
         self.budget.0.lock().room(self.key, CLIENT_PERCENT)
     }
 
-    /// Returns whether the client may have any further message in transit.
+    /// Returns whether the client holds more than its share, so that [`Reservation::record`] must add no more.
     #[must_use]
-    pub fn has_room_in_transit(&self) -> bool {
-        self.budget.0.lock().room(self.key, CLIENT_PERCENT_IN_TRANSIT) > 0
+    pub fn is_overdrawn(&self) -> bool {
+        self.budget.0.lock().room(self.key, CLIENT_PERCENT_IN_TRANSIT) == 0
     }
 
     /// Returns a reservation of no bytes, which can grow later.
     #[must_use]
     pub fn empty(&self) -> Reservation {
-        Reservation { account: self.clone(), bytes: 0 }
+        Reservation { account: self.clone(), amount: Amount { bytes: 0, purpose: Purpose::Keeping } }
     }
 
     /// Reserves memory for something that stays, such as a session or an offer.
@@ -301,7 +321,7 @@ impl MemoryAccount {
 #[derive(Debug)]
 pub struct Reservation {
     account: MemoryAccount,
-    bytes: usize,
+    amount: Amount,
 }
 
 impl Reservation {
@@ -314,47 +334,52 @@ impl Reservation {
     /// Returns the size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.amount.bytes
     }
 
     /// Changes the size. A smaller size is always granted. After an error, the size is the same as before.
     pub fn resize(&mut self, bytes: usize) -> Result<(), OverBudget> {
-        self.resize_within(bytes, CLIENT_PERCENT)
+        self.request(Amount { bytes, purpose: Purpose::Keeping })
     }
 
     /// Adds bytes, like [`Self::resize`].
     pub fn grow(&mut self, more: usize) -> Result<(), OverBudget> {
-        self.resize(self.bytes.saturating_add(more))
+        self.resize(self.bytes().saturating_add(more))
     }
 
     /// Like [`Self::resize`], for a message on its way in or out.
     pub fn resize_in_transit(&mut self, bytes: usize) -> Result<(), OverBudget> {
-        self.resize_within(bytes, CLIENT_PERCENT_IN_TRANSIT)
+        self.request(Amount { bytes, purpose: Purpose::Transit })
     }
 
-    fn resize_within(&mut self, bytes: usize, client_percent: usize) -> Result<(), OverBudget> {
-        if bytes == self.bytes {
+    fn request(&mut self, next: Amount) -> Result<(), OverBudget> {
+        if next.bytes == self.bytes() {
             return Ok(());
         }
         let mut ledger = self.account.budget.0.lock();
-        if bytes.saturating_sub(self.bytes) > ledger.room(self.account.key, client_percent) {
+        let room = match next.purpose {
+            Purpose::Keeping => ledger.room(self.account.key, CLIENT_PERCENT),
+            Purpose::Transit => ledger.room_in_transit(self.account.key),
+        };
+        if next.bytes.saturating_sub(self.bytes()) > room {
             ledger.refusals += 1;
             if ledger.refused_clients.len() < MAX_REFUSED_CLIENTS {
                 ledger.refused_clients.insert(self.account.key.client);
             }
             return Err(OverBudget);
         }
-        ledger.replace(self.account.key, self.bytes, bytes);
-        self.bytes = bytes;
+        ledger.replace(self.account.key, self.amount, next);
+        self.amount = next;
         Ok(())
     }
 
     /// Sets the size of something that exists and cannot be refused. It may exceed the share, and the client then gets
-    /// nothing else. Use this only if the data came from another reservation of the same client.
+    /// only messages. Use this only if the data came from another reservation of the same client.
     pub fn record(&mut self, bytes: usize) {
-        if bytes != self.bytes {
-            self.account.budget.0.lock().replace(self.account.key, self.bytes, bytes);
-            self.bytes = bytes;
+        let next = Amount { bytes, ..self.amount };
+        if next != self.amount {
+            self.account.budget.0.lock().replace(self.account.key, self.amount, next);
+            self.amount = next;
         }
     }
 
@@ -502,18 +527,28 @@ mod tests {
     }
 
     #[test]
-    fn shortages_name_a_client_before_it_is_refused() {
+    fn share_is_full_before_it_is_used_up() {
         let budget = MemoryBudget::new(100 * LIMIT);
         let token = account(&budget, "shop", "token");
         let _neighbour = account(&budget, "bank", "token").reserve(1_000).unwrap();
+        // It may keep 80.75 % of the budget.
+        let mut sessions = token.reserve(79 * LIMIT).unwrap();
+        assert_eq!(budget.full_shares(), [].into());
+        sessions.resize(80 * LIMIT).unwrap();
+        assert_eq!(budget.full_shares(), [token.key().client].into());
+    }
+
+    #[test]
+    fn overdrawn_client_keeps_its_room_for_messages_and_no_more() {
+        let budget = MemoryBudget::new(LIMIT);
+        let token = account(&budget, "shop", "token");
         let mut sessions = token.empty();
-        // It may keep 80.75 % of the budget, and have 82.45 % with its messages.
-        for (percent, is_full, is_exhausted) in [(79, false, false), (80, true, false), (83, true, true)] {
-            sessions.record(percent * LIMIT);
-            let named = |is_named: bool| is_named.then_some(token.key().client).into_iter().collect();
-            let expected = Shortages { full: named(is_full), exhausted: named(is_exhausted) };
-            assert_eq!(budget.shortages(), expected, "{percent} %");
-        }
+        sessions.record(LIMIT);
+        assert!(token.is_overdrawn());
+        let message = token.reserve_in_transit(850_000 * 2 / 100).unwrap();
+        assert!(token.reserve_in_transit(1).is_err());
+        drop(message);
+        assert!(token.reserve_in_transit(1).is_ok());
     }
 
     #[test]
@@ -521,8 +556,7 @@ mod tests {
         let budget = MemoryBudget::new(100 * LIMIT);
         let reserve = |client: usize| account(&budget, "shop", &client.to_string()).reserve(50_000).ok();
         let _sessions: Vec<_> = (0..).map_while(reserve).collect();
-        let full = [ShareKey::of("", Some("shop")).namespace].into();
-        assert_eq!(budget.shortages(), Shortages { full, exhausted: BTreeSet::new() });
+        assert_eq!(budget.full_shares(), [ShareKey::of("", Some("shop")).namespace].into());
     }
 
     #[test]
@@ -554,7 +588,7 @@ mod tests {
             for (index, bytes) in changes {
                 let _ = reservations[index].resize_in_transit(bytes);
                 prop_assert!(budget.used() <= LIMIT);
-                prop_assert_eq!(budget.used(), reservations.iter().map(|it| it.bytes).sum::<usize>());
+                prop_assert_eq!(budget.used(), reservations.iter().map(Reservation::bytes).sum::<usize>());
             }
             drop(reservations);
             let ledger = budget.0.lock();

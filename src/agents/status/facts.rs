@@ -67,6 +67,7 @@ pub fn facts(view: &AgentView, context: FactsContext<'_>) -> Option<AgentFacts> 
         joined: previous.map_or_else(|| Timestamp::from_second(now.as_second()).ok(), |previous| previous.joined),
         doubt: None,
         lacks_attributes: false,
+        is_report_refused: false,
         selected_by: SelectedBy::ReportedAttributes,
         is_pending: view.acceptance == Acceptance::Pending,
         session: Some(session(view, context)),

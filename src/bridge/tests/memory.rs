@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use opamp::{
+    memory::Reservation,
     messages::{
         AgentToServer, AnyValue, AvailableComponents, ComponentDetails, ComponentHealth, KeyValue, any_value::Value,
     },
@@ -84,6 +85,52 @@ async fn offer_that_does_not_fit_is_named_in_the_status_and_sent_once_there_is_r
     drop(other_agents);
     advance(Duration::from_secs(31)).await;
     assert!(socket.due().iter().find_map(offered).is_some());
+}
+
+/// Takes the share of the token beyond the whole budget.
+fn overdraw(replica: &Replica) -> Reservation {
+    let mut objects = replica.bridge.settings.memory.account(token().share_key([127, 0, 0, 1].into())).empty();
+    objects.record(MEMORY);
+    objects
+}
+
+#[tokio::test(start_paused = true)]
+async fn agent_in_an_overdrawn_share_reports_its_failure_without_details_and_gets_the_rollback() {
+    let edge = |body| vec![of_tokens(fleet("telemetry", "edge").giving(body))];
+    let replica = Replica::alone(edge("bad"));
+    let (socket, mut agent) = (replica.open_by(&token()), Agent::new());
+    agent.join(&socket).expect("an offer");
+    let _objects = overdraw(&replica);
+    let before = replica.bridge.settings.memory.used();
+    let health = large_report(&mut Agent::new()).health;
+    assert_eq!(socket.send_one(&AgentToServer { health, ..agent.heartbeat() }).error_response, None);
+    assert!(replica.facts(agent.uid).unwrap().is_unhealthy());
+    assert!(replica.bridge.settings.memory.used() < before + 1_000);
+
+    replica.publish(edge("good"));
+    replica.settled().await;
+    assert_eq!(socket.due().iter().filter_map(text).collect::<Vec<_>>(), ["good"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_is_told_of_a_refused_report_until_the_agent_has_repeated_it() {
+    let replica =
+        Replica::alone(["telemetry", "bank"].map(|name| of_tokens(fleet(name, "edge").giving("a: 1"))).into());
+    let (socket, mut agent) = (replica.open_by(&token()), Agent::new());
+    agent.join(&socket).expect("an offer");
+    let uid = agent.uid;
+    let is_refused = || replica.facts(uid).unwrap().is_report_refused;
+    let objects = overdraw(&replica);
+    replica.open_by(&principal("token:bank/edge")).send_one(&large_report(&mut Agent::of(uid)));
+    assert!(!is_refused(), "the report of a stranger");
+
+    assert!(socket.send_one(&large_report(&mut agent)).error_response.is_some());
+    assert!(is_refused());
+    drop(objects);
+    socket.send_one(&agent.heartbeat());
+    assert!(is_refused(), "a heartbeat does not repeat it");
+    socket.send_one(&large_report(&mut agent));
+    assert!(!is_refused());
 }
 
 #[tokio::test(start_paused = true)]

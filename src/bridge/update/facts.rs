@@ -12,7 +12,7 @@ use super::AgentUpdate;
 use crate::{
     agent_table::changed_agents::Priority,
     agents::status::facts::{FactsContext, facts},
-    bridge::{actions::AgentAction, agent_state::has_answered, status_owner::is_written_by},
+    bridge::{actions::AgentAction, agent_state::has_answered, client::AgentClient, status_owner::is_written_by},
 };
 
 /// What an agent has sent.
@@ -27,6 +27,7 @@ impl AgentUpdate<'_> {
     /// Brings the facts up to date at the end of a decision.
     pub(super) fn update_facts(&mut self) {
         let must_show_poll = self.must_show_poll();
+        self.needs_facts |= self.was_report_refused();
         if self.urgency.is_none() && !self.needs_facts && !self.has_offered && !must_show_poll {
             return;
         }
@@ -77,6 +78,8 @@ impl AgentUpdate<'_> {
         if state.assignment.former_attributes().is_some() {
             next.selected_by = SelectedBy::FormerAttributes;
         }
+        let is_up_to_date = self.heard != Heard::Nothing && !state.session.may_have_missed_reports();
+        next.is_report_refused = self.was_report_refused() && !is_up_to_date;
         let has_answered = has_answered(&next);
         if let Some(revision) = &mut next.revision {
             if self.has_offered {
@@ -118,6 +121,22 @@ impl AgentUpdate<'_> {
         let remote_config = self.state.assignment.offer(Some(revision)).remote_config;
         let offer = Offer { remote_config, ..self.state.offer() };
         self.needs_push |= self.state.session.reoffer_failed_before(started_at, &offer);
+    }
+
+    fn was_report_refused(&self) -> bool {
+        self.state.facts.as_ref().is_some_and(|facts| facts.is_report_refused)
+    }
+
+    /// Records that the session will not get a report of this client.
+    pub fn refuse_report(&mut self, client: &AgentClient) {
+        // Anybody can send the instance UID of another agent.
+        if !self.state.clients.has_identity_of(client) || self.was_report_refused() {
+            return;
+        }
+        if let Some(facts) = &mut self.state.facts {
+            Arc::make_mut(facts).is_report_refused = true;
+            self.act(AgentAction::ReportFacts(Priority::Ordinary));
+        }
     }
 
     /// Records that the agent's next restart is no crash.

@@ -55,6 +55,7 @@ impl AgentFacts {
             joined: joined.map(|created| connection.map_or(created, |connection| created.min(connection.since.0))),
             doubt: None,
             lacks_attributes: false,
+            is_report_refused: false,
             selected_by: SelectedBy::ReportedAttributes,
             is_pending: acceptance == Some(AgentReason::PendingApproval),
             session: connection.map(SessionFacts::from),

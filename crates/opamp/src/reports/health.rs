@@ -83,7 +83,7 @@ impl Health {
         self
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let components = &self.unhealthy_components;
         let texts = components.iter().flat_map(|it| [&*it.path, &*it.status, &*it.last_error]);
         let attributes = components.iter().map(|it| &it.attributes).chain([&self.attributes]).flatten();

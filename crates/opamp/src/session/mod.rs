@@ -29,6 +29,7 @@ mod commands;
 pub mod custom;
 mod duplicate_uid;
 mod effects;
+mod fit;
 mod heartbeat;
 mod one_time;
 mod presence;
