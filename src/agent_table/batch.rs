@@ -65,12 +65,13 @@ pub struct Receipt {
     pub moved: Vec<Arc<AgentFacts>>,
     /// The instance UIDs of agents whose attributes the leader lacks, and has memory for now.
     pub wanted: Vec<[u8; 16]>,
+    /// The shares that must not grow.
     #[serde(default)]
     pub full_shares: FullShares,
 }
 
-/// The [full shares](opamp::memory::MemoryBudget::full_shares). The leader can refuse no
-/// facts, and no replica can refuse an Agent object. So their sources must stop.
+/// The [full shares](opamp::memory::MemoryBudget::full_shares). The leader can refuse no facts, and no replica can
+/// refuse an Agent object. So their sources must stop.
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub struct FullShares {
     /// They get no further agents.

@@ -63,6 +63,7 @@ pub(super) struct ReplicaParts {
 /// What one replica has reported.
 struct Part {
     agents: BTreeMap<InstanceUid, Arc<AgentFacts>>,
+    /// Pays for `agents`.
     payments: Payments,
     /// The agents from before the current listing that it has not repeated yet. `None` after the listing.
     unlisted: Option<HashSet<InstanceUid>>,

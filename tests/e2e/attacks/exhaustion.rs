@@ -8,12 +8,12 @@ use opamp::messages::{AgentToServer, ComponentHealth};
 use prost::{Message as _, encoding::bytes::encode};
 use serde_json::json;
 
-use super::{super::enrollment::enrollment_token, SOON, TOKEN, World};
+use super::{super::enrollment::enrollment_token, OTHER_TOKEN, SOON, TOKEN, World};
 use crate::harness::{
     Kind, Load, Scenario,
-    caller::{BOTH, Outcome},
+    caller::{BOTH, Caller, Outcome},
     fleet, remote_config,
-    scripted::{Received, attribute, full_report, new_uid, uid_text},
+    scripted::{Received, Socket, attribute, full_report, new_uid, uid_text},
     system::{peak_memory, processor_seconds},
     wait_for,
 };
@@ -40,6 +40,28 @@ impl World {
         .await;
         let peak = peak_memory(self.operator.pid());
         assert!(peak < LIMIT, "a peak of {} MiB", peak >> 20);
+    }
+
+    /// Connects large agents with the token until the replica refuses them.
+    async fn fill_share(&self) -> Vec<Socket> {
+        let attributes = |count| (0..count).map(|number| attribute(&format!("{number:0256}"), &"v".repeat(256)));
+        let mut large = full_report(&new_uid(), "edge");
+        large.agent_description.as_mut().unwrap().non_identifying_attributes.extend(attributes(63));
+        let part = ComponentHealth { last_error: "e".repeat(256), ..ComponentHealth::default() };
+        let parts = (0..128).map(|number| (format!("n/{number:0315}"), part.clone()));
+        large.health = Some(ComponentHealth { component_health_map: parts.collect(), ..ComponentHealth::default() });
+        let fill = async || {
+            let mut socket = self.caller().bearer(TOKEN).websocket().await.ok()?;
+            for _ in 0..1_000 {
+                let sent = socket.send(&AgentToServer { instance_uid: new_uid(), ..large.clone() }).await;
+                let is_served = matches!(socket.receive().await, Received::Message(it) if it.error_response.is_none());
+                if sent.is_err() || !is_served {
+                    break;
+                }
+            }
+            Some(socket)
+        };
+        join_all((0..12).map(|_| fill())).await.into_iter().flatten().collect()
     }
 
     async fn post_zipped(&self, message: &[u8]) {
@@ -75,27 +97,27 @@ async fn nested_health_fits_into_memory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_of_one_token_fit_into_memory() {
     let world = World::begin_with("large-sessions", &[LIMIT_FLAG]).await;
-    let attributes = |count| (0..count).map(|number| attribute(&format!("{number:0256}"), &"v".repeat(256)));
-    let mut large = full_report(&new_uid(), "edge");
-    large.agent_description.as_mut().unwrap().non_identifying_attributes.extend(attributes(63));
-    let part = ComponentHealth { last_error: "e".repeat(256), ..ComponentHealth::default() };
-    let parts = (0..128).map(|number| (format!("n/{number:0315}"), part.clone()));
-    large.health = Some(ComponentHealth { component_health_map: parts.collect(), ..ComponentHealth::default() });
-    let fill = async || {
-        let Ok(mut socket) = world.caller().bearer(TOKEN).websocket().await else { return };
-        for _ in 0..1_000 {
-            let sent = socket.send(&AgentToServer { instance_uid: new_uid(), ..large.clone() }).await;
-            let is_served = matches!(socket.receive().await, Received::Message(it) if it.error_response.is_none());
-            if sent.is_err() || !is_served {
-                return;
-            }
-        }
-    };
-    join_all((0..12).map(|_| fill())).await;
+    let _sockets = world.fill_share().await;
     // The share runs out for a session, or for the message that would begin it. Only the former is in the log.
     let refusals = world.operator.metric("opamp_operator_memory_refusals_total").await;
     assert!(refusals > 0.0, "the attack has reached the limit");
     world.assert_unharmed().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_that_has_filled_the_leader_gets_no_further_agents_at_another_replica() {
+    let world = World::begin_with("full-leader", &[LIMIT_FLAG]).await;
+    let follower = world.scenario.tls_replica("replica-1", &[LIMIT_FLAG]).await;
+    let join = async |token, service| {
+        Caller::new(follower.listen, &world.ca).bearer(token).says(&full_report(&new_uid(), service), BOTH[0]).await
+    };
+    let _sockets = world.fill_share().await;
+    wait_for("the follower refuses the token", SOON, async || {
+        let outcome = join(TOKEN, "edge").await;
+        if follower.log().contains("refused agents of a credential") { Ok(()) } else { Err(outcome.word()) }
+    })
+    .await;
+    assert_eq!(join(OTHER_TOKEN, "other").await.word(), "served");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -19,8 +19,8 @@ pub struct News {
     pub silent_replicas: Vec<String>,
     /// When a replica has last returned from a long silence.
     pub resumed_at: Option<Timestamp>,
-    /// The shares that are [full](opamp::memory::MemoryBudget::full_shares) at any replica, or were so a moment ago. Their agents
-    /// may have been refused a connection, a poll or an offer.
+    /// The shares that are [full](opamp::memory::MemoryBudget::full_shares) at any replica, or were so a moment ago.
+    /// Their agents may have been refused a connection, a poll or an offer.
     pub full_shares: BTreeSet<u64>,
 }
 
