@@ -39,6 +39,10 @@ impl Bridge {
         !is_full || self.facts(uid).is_some()
     }
 
+    pub(super) fn is_full_at_any_replica(&self, share: ShareKey) -> bool {
+        share.is_among(&self.full_shares.lock().at_any_replica)
+    }
+
     /// Drops the state of an agent if it is obsolete, and tells the leader.
     pub(super) fn drop_agent_if(&self, uid: InstanceUid, is_obsolete: impl FnOnce(&AgentState) -> bool) {
         let mut had_facts = false;

@@ -151,6 +151,10 @@ impl Bridge {
         });
         let violation = decided.result?;
         let mut send = decided.replies;
+        // An agent that polls may have sent the missing message to another replica, which has refused it.
+        if self.is_full_at_any_replica(client.connection.share) && agent.lock().session.may_have_missed_reports() {
+            self.update_agent(&agent, None, |update| update.record_refused_report(client));
+        }
 
         // The actions of the decision have issued or refused the ticket of an agent that needs approval.
         let reason_to_retry = agent.lock().admission.reason_to_retry(now.instant);
@@ -177,7 +181,7 @@ impl Bridge {
         }
         drop(state);
         self.settings.memory.count_refusal();
-        self.update_agent(agent, None, |update| update.refuse_report(client));
+        self.update_agent(agent, None, |update| update.record_refused_report(client));
         Err(AuthorizationError::OverBudget)
     }
 

@@ -27,7 +27,7 @@ impl AgentViews for Bridge {
     }
 
     fn has_memory_for_object(&self, share: ShareKey) -> bool {
-        !share.is_among(&self.full_shares.lock().at_any_replica)
+        !self.is_full_at_any_replica(share)
     }
 
     fn existing_status_found(&self, uid: &InstanceUid, namespace: &str, status: &AgentStatus) {

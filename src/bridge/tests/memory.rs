@@ -134,6 +134,22 @@ async fn leader_is_told_of_a_refused_report_until_the_agent_has_repeated_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn missing_poll_counts_as_refused_only_while_the_share_is_full_at_some_replica() {
+    for is_full in [false, true] {
+        let replica = Replica::alone(vec![of_tokens(fleet("telemetry", "edge").giving("a: 1"))]);
+        let mut agent = Agent::new();
+        replica.poll_by(&token(), &agent.report());
+        let at_any_replica = is_full.then_some(replica.facts(agent.uid).unwrap().share.client).into_iter().collect();
+        replica.bridge.set_full_shares(FullShares { at_any_replica, ..FullShares::default() });
+        let _sent_elsewhere = agent.unhealthy("the pipeline is down");
+        replica.poll_by(&token(), &agent.heartbeat());
+        assert_eq!(replica.facts(agent.uid).unwrap().is_report_refused, is_full);
+        replica.poll_by(&token(), &agent.report());
+        assert!(!replica.facts(agent.uid).unwrap().is_report_refused);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn share_that_is_full_at_the_leader_gets_no_further_agents_here() {
     let replica =
         Replica::alone(["telemetry", "bank"].map(|name| of_tokens(fleet(name, "edge").giving("a: 1"))).into());

@@ -127,8 +127,8 @@ impl AgentUpdate<'_> {
         self.state.facts.as_ref().is_some_and(|facts| facts.is_report_refused)
     }
 
-    /// Records that the session will not get a report of this client.
-    pub fn refuse_report(&mut self, client: &AgentClient) {
+    /// Records that the session lacks a report of this client, for lack of memory.
+    pub fn record_refused_report(&mut self, client: &AgentClient) {
         // Anybody can send the instance UID of another agent.
         if !self.state.clients.has_identity_of(client) || self.was_report_refused() {
             return;

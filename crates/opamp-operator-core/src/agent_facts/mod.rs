@@ -60,7 +60,7 @@ pub struct AgentFacts {
     /// Whether the leader has dropped the attributes, so that it cannot tell what the agent is offered.
     #[serde(skip)]
     pub lacks_attributes: bool,
-    /// Whether its replica has refused a report for lack of memory, and has not got the content since.
+    /// Whether a report may have been refused for lack of memory, and the replica has not got its content since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_report_refused: bool,
     /// Which attributes have chosen the fleet and the step.
