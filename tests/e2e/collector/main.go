@@ -9,13 +9,18 @@ import (
 	"errors"
 	"log"
 
+	"github.com/open-telemetry/opentelemetry-collector-contrib/connector/spanmetricsconnector"
 	"github.com/open-telemetry/opentelemetry-collector-contrib/extension/opampextension"
+	"github.com/open-telemetry/opentelemetry-collector-contrib/processor/filterprocessor"
+	"github.com/open-telemetry/opentelemetry-collector-contrib/processor/tailsamplingprocessor"
 	"github.com/open-telemetry/opentelemetry-collector-contrib/receiver/hostmetricsreceiver"
 	"go.opentelemetry.io/collector/component"
 	"go.opentelemetry.io/collector/confmap"
 	"go.opentelemetry.io/collector/confmap/provider/envprovider"
 	"go.opentelemetry.io/collector/confmap/provider/fileprovider"
 	"go.opentelemetry.io/collector/confmap/provider/yamlprovider"
+	"go.opentelemetry.io/collector/connector"
+	"go.opentelemetry.io/collector/connector/forwardconnector"
 	"go.opentelemetry.io/collector/exporter"
 	"go.opentelemetry.io/collector/exporter/debugexporter"
 	"go.opentelemetry.io/collector/exporter/nopexporter"
@@ -73,16 +78,19 @@ func factories() (otelcol.Factories, error) {
 	receivers, e2 := otelcol.MakeFactoryMap[receiver.Factory](
 		otlpreceiver.NewFactory(), hostmetricsreceiver.NewFactory(), nopreceiver.NewFactory(),
 	)
-	processors, e3 := otelcol.MakeFactoryMap[processor.Factory](batchprocessor.NewFactory(), memorylimiterprocessor.NewFactory())
+	processors, e3 := otelcol.MakeFactoryMap[processor.Factory](
+		batchprocessor.NewFactory(), memorylimiterprocessor.NewFactory(), filterprocessor.NewFactory(), tailsamplingprocessor.NewFactory(),
+	)
 	exporters, e4 := otelcol.MakeFactoryMap[exporter.Factory](
 		debugexporter.NewFactory(), otlphttpexporter.NewFactory(), nopexporter.NewFactory(),
 	)
+	connectors, e5 := otelcol.MakeFactoryMap[connector.Factory](forwardconnector.NewFactory(), spanmetricsconnector.NewFactory())
 	return otelcol.Factories{
-		Extensions: extensions, Receivers: receivers, Processors: processors, Exporters: exporters,
+		Extensions: extensions, Receivers: receivers, Processors: processors, Exporters: exporters, Connectors: connectors,
 		ExtensionModules: modules(extensions), ReceiverModules: modules(receivers),
-		ProcessorModules: modules(processors), ExporterModules: modules(exporters),
+		ProcessorModules: modules(processors), ExporterModules: modules(exporters), ConnectorModules: modules(connectors),
 		Telemetry: otelconftelemetry.NewFactory(),
-	}, errors.Join(e1, e2, e3, e4)
+	}, errors.Join(e1, e2, e3, e4, e5)
 }
 
 // modules lists the components that the collector reports as available. It omits their previous names.
