@@ -104,6 +104,11 @@ impl Client {
         self.0.shared.change(|session, _| session.send_custom_message(message))
     }
 
+    /// Forgets the messages of a capability that have not been sent.
+    pub fn withdraw_custom_messages(&self, capability: &str) {
+        self.0.shared.change(|session, _| session.withdraw_custom_messages(capability));
+    }
+
     /// Connects with other settings, and returns to the current ones if only those work. The result arrives as
     /// [`Event::SettingsTried`]. Store new credentials first: the server may drop the old ones during the trial.
     pub fn try_settings(&self, settings: ServerSettings) {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use rustix::fs::{Access, access};
 
-use crate::{release::Releases, rendition, settings::Settings, storage};
+use crate::{collector::readers::AddedReaders, release::Releases, rendition, settings::Settings, storage};
 
 /// Returns one sentence for each problem, as the user who runs the check would have it.
 pub fn problems(settings: &Settings) -> Vec<String> {
@@ -32,6 +32,6 @@ fn storage_directory(settings: &Settings) -> Option<String> {
 fn stored_release(settings: &Settings) -> Option<String> {
     let mut releases: Releases = storage::read(&settings.storage);
     releases.restrict(settings.capabilities, |_| true);
-    let error = rendition::render(releases.current(), settings, &BTreeMap::new()).err()?;
+    let error = rendition::render(releases.current(), settings, &BTreeMap::new(), AddedReaders::default()).err()?;
     Some(format!("the agent could not run its present configuration with this file: {error}"))
 }

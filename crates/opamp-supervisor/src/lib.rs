@@ -6,6 +6,7 @@
 //! * [`packages`] verifies, downloads and unpacks executables.
 //! * [`runner`] tries each new [`release`], and keeps a working one running. It gets the agent's files from
 //!   [`rendition`], which asks [`collector`] and [`policy`], and processes from [`agent`].
+//! * [`data_flow`] reports the counters of the collector that the runner has started.
 //!
 //! Only [`storage`] knows where files are. These words have one meaning each:
 //!
@@ -20,6 +21,7 @@ mod check;
 mod collector;
 mod command_line;
 mod connection;
+mod data_flow;
 mod description;
 mod host;
 mod packages;

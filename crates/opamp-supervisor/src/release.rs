@@ -32,9 +32,6 @@ pub struct Release {
     /// The files with which it last ran. They serve when the disk has no space for newer ones. Empty without files.
     #[prost(string, tag = "4")]
     pub rendition: String,
-    /// Whether own metrics replace the collector's default reader, because another process has its port.
-    #[prost(bool, tag = "5")]
-    pub omits_default_reader: bool,
 }
 
 /// An offer of packages that is on the disk.

@@ -16,6 +16,7 @@ use crate::{
         self, ShapeError,
         destinations::{self, DestinationError, SideFiles},
         logs::{self, HiddenLevels},
+        readers::AddedReaders,
     },
     policy::{Machine, PolicyViolation},
     release::Release,
@@ -85,6 +86,7 @@ pub fn render(
     release: &Release,
     settings: &Settings,
     identity: &BTreeMap<String, String>,
+    readers: AddedReaders,
 ) -> Result<Option<Rendition>, RenderError> {
     let no_files = BTreeMap::new();
     let remote = release.config.as_ref().and_then(|offer| offer.config.as_ref()).map_or(&no_files, |it| &it.config_map);
@@ -92,12 +94,12 @@ pub fn render(
     if release.config.is_none() && !settings.agent.has_local_config() {
         // Destinations that cannot be used would fail each configuration that comes later.
         if settings.agent.kind == AgentKind::Collector {
-            render_collector(&BTreeMap::new(), release, settings, identity)?;
+            render_collector(&BTreeMap::new(), release, settings, identity, readers)?;
         }
         return Ok(None);
     }
     match settings.agent.kind {
-        AgentKind::Collector => render_collector(remote, release, settings, identity).map(Some),
+        AgentKind::Collector => render_collector(remote, release, settings, identity, readers).map(Some),
         AgentKind::Generic => render_generic(remote, settings).map(Some),
     }
 }
@@ -159,6 +161,7 @@ fn render_collector(
     release: &Release,
     settings: &Settings,
     identity: &BTreeMap<String, String>,
+    readers: AddedReaders,
 ) -> Result<Rendition, RenderError> {
     let variable = |name: &str| settings.agent.variable(name);
     let machine = Machine { variable: &variable, storage: &settings.storage };
@@ -182,8 +185,11 @@ fn render_collector(
     let files_in = |directory: &Path| -> Result<_, RenderError> {
         let (mut config, mut files) = (config.clone(), BTreeMap::new());
         let mut side_files = SideFiles { directory, files: &mut files };
-        let readers = if release.omits_default_reader { Vec::new() } else { vec![destinations::default_reader()] };
         destinations::add_own_telemetry(&mut config, &destinations, readers, identity, &mut side_files)?;
+        // The counters are not worth a failure: a configuration whose readers are a reference runs without them.
+        if let Err(error) = readers.add_counters(&mut config) {
+            tracing::debug!("The collector serves no counters: {error}");
+        }
         files.insert(settings.agent.config_name.clone(), yaml::write_unambiguously(&config).into());
         Ok(files)
     };
@@ -277,7 +283,7 @@ mod tests {
     }
 
     fn render_with(settings: &str, release: &Release) -> Result<Rendition, String> {
-        render(release, &Settings::with(settings), &BTreeMap::new())
+        render(release, &Settings::with(settings), &BTreeMap::new(), AddedReaders::default())
             .map(Option::unwrap)
             .map_err(|error| error.to_string())
     }

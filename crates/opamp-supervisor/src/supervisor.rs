@@ -116,7 +116,6 @@ impl<'a> Supervisor<'a> {
             tokio::select! {
                 event = self.client.next_event() => self.receive_all(event),
                 event = self.runner.next_event() => {
-                    let Some(event) = event else { continue };
                     self.runner.handle(event).await;
                     self.report_verdicts();
                 }
@@ -150,7 +149,10 @@ impl<'a> Supervisor<'a> {
 
     fn receive(&mut self, event: Event) {
         match event {
-            Event::Connected => self.connection.connected(),
+            Event::Connected => {
+                self.connection.connected();
+                self.runner.connected();
+            }
             Event::ConnectionFailed { failure, failures } => self.connection.connection_failed(&failure, failures),
             Event::SettingsTried(result) => self.connection.finish_trial(result),
             Event::CertificateRefused(words) => self.connection.certificate_refused(&words),
@@ -175,7 +177,7 @@ impl<'a> Supervisor<'a> {
             }
             Event::Restart => self.runner.restart(),
             Event::ServerError(words) => tracing::warn!("The server reports an error: {}", words.escape_debug()),
-            // The supervisor announces no custom capability.
+            // In the supervisor's only custom capability, the server sends nothing.
             Event::CustomMessage(_) => {}
         }
     }

@@ -4,6 +4,7 @@ pub mod capabilities;
 mod channel;
 pub mod client;
 mod cost;
+pub mod data_flow;
 pub mod frame;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;

@@ -8,7 +8,7 @@ use opamp::messages::{
 };
 use serde_json::{Map, Value, json};
 
-use super::{ShapeError, list_at, map_at, references::escape};
+use super::{ShapeError, list_at, map_at, readers::AddedReaders, references::escape};
 use crate::yaml;
 
 /// How long one export of own telemetry may take, in milliseconds. A collector that stops waits for its last export,
@@ -41,24 +41,17 @@ impl SideFiles<'_> {
 }
 
 /// Adds a reader or a processor for each signal that has a destination. Those of the configuration stay.
-/// `default_readers` count as those of a configuration that lists none.
 pub fn add_own_telemetry(
     config: &mut Value,
     offer: &ConnectionSettingsOffers,
-    default_readers: Vec<Value>,
+    readers: AddedReaders,
     identity: &BTreeMap<String, String>,
     side_files: &mut SideFiles<'_>,
 ) -> Result<(), DestinationError> {
     if let Some(settings) = &offer.own_metrics {
         let exporter = own_exporter("metrics", settings, side_files)?;
         let reader = json!({"periodic": {"timeout": EXPORT_TIMEOUT, "exporter": exporter}});
-        let metrics = map_at(config, "service.telemetry.metrics")?;
-        // The offered reader needs metrics. The others stay off, as the configuration wants.
-        if metrics.get("level").and_then(Value::as_str).is_some_and(|level| level.eq_ignore_ascii_case("none")) {
-            metrics.remove("level");
-            metrics.insert("readers".into(), json!([]));
-        }
-        list_at(config, "service.telemetry.metrics.readers", default_readers)?.push(reader);
+        readers.add(config, reader)?;
     }
     for (signal, settings) in [("traces", &offer.own_traces), ("logs", &offer.own_logs)] {
         let Some(settings) = settings else { continue };
@@ -70,18 +63,6 @@ pub fn add_own_telemetry(
         add_identity(config, identity)?;
     }
     Ok(())
-}
-
-/// The reader that the collector has as long as the configuration lists none.
-pub fn default_reader() -> Value {
-    json!({"pull": {"exporter": {"prometheus": {
-        "host": "localhost", "port": 8888, "without_scope_info": true, "without_type_suffix": true, "without_units": true,
-    }}}})
-}
-
-/// Returns whether a collector has failed in these words because the port of [`default_reader`] is taken.
-pub fn lacks_default_port(words: &str) -> bool {
-    words.contains(":8888: bind: address already in use")
 }
 
 fn own_exporter(
@@ -212,7 +193,7 @@ mod tests {
         add_own_telemetry(
             config,
             &offer,
-            vec![default_reader()],
+            AddedReaders { keeps_default: true, serves_counters: false },
             &identity,
             &mut SideFiles { directory: Path::new("/d"), files: &mut files },
         )?;
@@ -225,12 +206,12 @@ mod tests {
 
     #[test]
     fn own_metrics_join_the_readers_of_the_user_or_the_default_one() {
-        let users = json!({"pull": "of the user"});
-        for (readers, first) in [(json!([users]), users.clone()), (Value::Null, default_reader())] {
+        let users = json!({"pull": {"exporter": {"prometheus": {"port": 9999}}}});
+        for (readers, port) in [(json!([users]), 9999), (Value::Null, 8888)] {
             let mut config = json!({"service": {"telemetry": {"metrics": {"readers": readers}}}});
             add(&mut config, TelemetryConnectionSettings::default()).unwrap();
             let telemetry = &config["service"]["telemetry"];
-            assert_eq!(telemetry["metrics"]["readers"][0], first);
+            assert_eq!(telemetry["metrics"]["readers"][0]["pull"]["exporter"]["prometheus"]["port"], port);
             assert!(telemetry["metrics"]["readers"][1]["periodic"].is_object());
             assert_eq!(telemetry["resource"], json!({"service.instance.id": "uid"}));
         }

@@ -2,9 +2,12 @@
 //! does I/O, and nothing needs a particular component in the collector.
 
 pub mod components;
+pub mod counters;
 pub mod destinations;
 pub mod logs;
+pub mod readers;
 pub mod references;
+pub mod routes;
 
 use serde_json::{Map, Value};
 

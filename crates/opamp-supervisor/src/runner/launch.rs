@@ -10,7 +10,10 @@ use opamp::{InstanceUid, messages::AgentConfigMap};
 
 use crate::{
     agent::{Forward, Invocation, Process, Watch},
-    collector::logs::HiddenLevels,
+    collector::{
+        logs::HiddenLevels,
+        readers::{AddedReaders, PORT_VARIABLE},
+    },
     description,
     host::Host,
     release::Release,
@@ -66,9 +69,14 @@ pub enum AgentPhase {
 
 impl Host<'_> {
     /// Checks the policy, and writes the files. Returns `None` if the agent has no configuration.
-    pub fn prepare(&self, release: &Release, uid: InstanceUid) -> Result<Option<Prepared>, PrepareError> {
+    pub fn prepare(
+        &self,
+        release: &Release,
+        uid: InstanceUid,
+        readers: AddedReaders,
+    ) -> Result<Option<Prepared>, PrepareError> {
         let identity = description::identity(uid, &self.settings.agent);
-        let Some(rendition) = rendition::render(release, self.settings, &identity)? else { return Ok(None) };
+        let Some(rendition) = rendition::render(release, self.settings, &identity, readers)? else { return Ok(None) };
         self.storage.write_rendition(&rendition.id, &rendition.files).map_err(PrepareError::Storage)?;
         let executable = self.executable(release.package());
         let launch = Launch { executable, rendition: rendition.id, hidden_levels: rendition.hidden_levels };
@@ -95,8 +103,11 @@ impl Host<'_> {
         Process::run(&invocation, "the validation", self.reaper).await.result
     }
 
-    pub fn start(&self, launch: Launch) -> io::Result<RunningAgent> {
+    /// Starts the agent. A collector serves its counters on `counters_port`.
+    pub fn start(&self, launch: Launch, counters_port: Option<u16>) -> io::Result<RunningAgent> {
         let agent = &self.settings.agent;
+        let mut environment = agent.environment.clone();
+        environment.extend(counters_port.map(|port| (PORT_VARIABLE.into(), port.to_string())));
         // Without space for the link, the agent still starts. The next change then restarts it.
         let link = agent.reload.signal().and_then(|_| self.storage.link_rendition(&launch.rendition).ok());
         let uses_link = link.is_some();
@@ -104,7 +115,7 @@ impl Host<'_> {
         let invocation = Invocation {
             program: launch.executable.clone().into(),
             arguments: self.fill_in(&agent.arguments, &launch, &directory),
-            environment: &agent.environment,
+            environment: &environment,
         };
         let forward =
             Forward::Agent { hidden_levels: launch.hidden_levels, readiness: Box::new(agent.readiness.clone()) };

@@ -23,7 +23,8 @@ use self::{
 };
 use crate::{
     agent::AgentEvent,
-    collector::destinations::lacks_default_port,
+    collector::readers::{AddedReaders, lacks_default_port},
+    data_flow::{DataFlow, Page},
     description::Build,
     host::Host,
     release::{Change, ChangeKind, Release, Releases},
@@ -45,14 +46,38 @@ pub struct Runner<'a> {
     health_ends_at: Option<Instant>,
     /// The executable that the server has a description of.
     build: Build,
+    /// `None` unless the agent is a collector that can serve its counters.
+    data_flow: Option<DataFlow>,
+    /// Whether a reader that the supervisor adds leaves port 8888 in place. It does until another process has that.
+    keeps_default_reader: bool,
+}
+
+/// What the runner has waited for.
+pub enum RunnerEvent {
+    Agent(AgentEvent),
+    Counters(Page),
+    /// [`Runner::advance`] is due.
+    Deadline,
 }
 
 impl<'a> Runner<'a> {
     /// `build` is that of the current release. The agent starts with the first [`Self::advance`].
     pub fn new(host: Host<'a>, client: Client, releases: Releases, build: Build) -> Self {
         let schedule = Schedule::new(releases, &host.settings.agent, Instant::now());
-        let trial_config = AgentConfigMap::default();
-        let mut runner = Self { host, client, schedule, agent: None, trial_config, health_ends_at: None, build };
+        let data_flow = host.settings.reports_data_flow.then(|| DataFlow::new(client.clone())).transpose();
+        let data_flow =
+            data_flow.inspect_err(|error| tracing::warn!("Cannot reserve a port for the counters: {error}"));
+        let mut runner = Self {
+            host,
+            client,
+            schedule,
+            agent: None,
+            trial_config: AgentConfigMap::default(),
+            health_ends_at: None,
+            build,
+            data_flow: data_flow.ok().flatten(),
+            keeps_default_reader: true,
+        };
         runner.report_description();
         runner.report_health(Health::Starting);
         runner
@@ -80,6 +105,11 @@ impl<'a> Runner<'a> {
         self.schedule.refresh(Instant::now());
     }
 
+    /// The server of a new connection may know nothing about the agent.
+    pub fn connected(&mut self) {
+        self.data_flow.iter_mut().for_each(DataFlow::repeat_report);
+    }
+
     pub fn take_verdicts(&mut self) -> Vec<Verdict> {
         self.schedule.take_verdicts()
     }
@@ -103,7 +133,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Waits for the agent's next event, or until [`Self::advance`] is due. Cancelling the call loses nothing.
-    pub async fn next_event(&mut self) -> Option<AgentEvent> {
+    pub async fn next_event(&mut self) -> RunnerEvent {
         let deadline = [self.schedule.deadline(), self.health_ends_at].into_iter().flatten().min();
         let from_agent = async {
             match &mut self.agent {
@@ -111,13 +141,28 @@ impl<'a> Runner<'a> {
                 None => pending().await,
             }
         };
+        let from_counters = async {
+            match &mut self.data_flow {
+                Some(data_flow) => data_flow.next_page().await,
+                None => pending().await,
+            }
+        };
         tokio::select! {
-            event = from_agent => Some(event),
-            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => None,
+            event = from_agent => RunnerEvent::Agent(event),
+            page = from_counters => RunnerEvent::Counters(page),
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => RunnerEvent::Deadline,
         }
     }
 
-    pub async fn handle(&mut self, event: AgentEvent) {
+    pub async fn handle(&mut self, event: RunnerEvent) {
+        match (event, &mut self.data_flow) {
+            (RunnerEvent::Agent(event), _) => self.follow_agent(event).await,
+            (RunnerEvent::Counters(page), Some(data_flow)) => data_flow.handle(page),
+            (RunnerEvent::Counters(_), None) | (RunnerEvent::Deadline, _) => {}
+        }
+    }
+
+    async fn follow_agent(&mut self, event: AgentEvent) {
         let Some(agent) = &mut self.agent else { return };
         let started_at = agent.started_at;
         match event {
@@ -129,6 +174,7 @@ impl<'a> Runner<'a> {
                     None => self.schedule.ready(&agent.launch.rendition),
                 }
                 self.report_health(Health::Running(started_at));
+                self.read_counters();
             }
             AgentEvent::NotReady(reason) if self.schedule.releases().is_proven() => {
                 tracing::warn!("The agent is not ready: {reason}");
@@ -143,25 +189,75 @@ impl<'a> Runner<'a> {
             }
             // A new release that hangs is as bad as one that crashes.
             AgentEvent::NotReady(reason) | AgentEvent::RefusedReload(reason) | AgentEvent::Failed(reason) => {
+                let failed_start = (agent.phase != AgentPhase::Ready).then(|| agent.launch.clone());
                 self.stop().await;
-                match self.without_default_reader(&reason) {
-                    Some(attempt) => self.attempt(attempt).await,
+                match failed_start {
+                    Some(launch) => self.follow_failed_start(&launch, reason).await,
                     None => self.fail(reason),
                 }
             }
         }
     }
 
-    /// Returns another attempt if the trial has failed on a port that only the supervisor has asked for. A wrapper may
-    /// have moved the default reader, so that several collectors can share the machine.
-    fn without_default_reader(&self, reason: &str) -> Option<Attempt> {
-        let mut attempt = self.schedule.trial()?.clone();
-        attempt.release.destinations.as_ref()?.own_metrics.as_ref()?;
-        if attempt.release.omits_default_reader || !lacks_default_port(reason) {
-            return None;
+    fn read_counters(&mut self) {
+        let (Some(data_flow), Some(agent)) = (&mut self.data_flow, &self.agent) else { return };
+        let settings = &self.host.settings.agent;
+        let config_file = self.host.storage.rendition(&agent.launch.rendition).join(&settings.config_name);
+        data_flow.begin_run(&agent.launch.executable, &config_file, settings.readiness.settle_time);
+    }
+
+    /// Starts the agent again at once if only a reader that the supervisor has added was in its way.
+    async fn follow_failed_start(&mut self, launch: &Launch, reason: String) {
+        let trial = self.schedule.trial().cloned();
+        let release = trial.as_ref().map_or_else(|| self.releases().current(), |trial| &trial.release).clone();
+        let can_start = if lacks_default_port(&reason) {
+            self.give_up_default_reader(&release, launch)
+        } else {
+            // A trial has been validated.
+            trial.is_none() && self.host.validate(launch).await.is_err() && self.give_up_counters(&release).await
+        };
+        match trial {
+            Some(attempt) if can_start => self.attempt(attempt).await,
+            None if can_start => self.start_current().await,
+            Some(_) | None => self.fail(reason),
         }
-        attempt.release.omits_default_reader = true;
-        Some(attempt)
+    }
+
+    /// Leaves out port 8888 from now on, if that changes the files. A wrapper may have moved the default reader, so that
+    /// several collectors can share the machine.
+    fn give_up_default_reader(&mut self, release: &Release, failed: &Launch) -> bool {
+        let readers = AddedReaders { keeps_default: false, ..self.added_readers() };
+        let prepared = self.host.prepare(release, self.client.instance_uid(), readers).ok().flatten();
+        if prepared.is_none_or(|prepared| prepared.launch == *failed) {
+            return false;
+        }
+        tracing::warn!("Another process has port 8888, so this collector does not serve its metrics there");
+        self.keeps_default_reader = false;
+        true
+    }
+
+    /// Reads no counters from now on, if a release that is invalid becomes valid that way. An old collector does not know
+    /// the settings of the reader, and a small one may not expand variables.
+    async fn give_up_counters(&mut self, release: &Release) -> bool {
+        if self.data_flow.is_none() {
+            return false;
+        }
+        let readers = AddedReaders { serves_counters: false, ..self.added_readers() };
+        let Ok(Some(prepared)) = self.host.prepare(release, self.client.instance_uid(), readers) else { return false };
+        if self.host.validate(&prepared.launch).await.is_err() {
+            return false;
+        }
+        tracing::warn!("The collector refuses the reader for its counters, so rollouts cannot check its data");
+        self.data_flow = None;
+        true
+    }
+
+    fn added_readers(&self) -> AddedReaders {
+        AddedReaders { keeps_default: self.keeps_default_reader, serves_counters: self.data_flow.is_some() }
+    }
+
+    fn prepare(&self, release: &Release) -> Result<Option<Prepared>, PrepareError> {
+        self.host.prepare(release, self.client.instance_uid(), self.added_readers())
     }
 
     /// Stops the agent for good.
@@ -172,6 +268,7 @@ impl<'a> Runner<'a> {
     }
 
     async fn stop(&mut self) {
+        self.data_flow.iter_mut().for_each(DataFlow::end_run);
         // It stays in its place until it has ended, in case this call is cancelled.
         if let Some(agent) = &mut self.agent {
             self.health_ends_at.get_or_insert_with(|| Instant::now() + RESTART_ALLOWANCE);
@@ -188,7 +285,7 @@ impl<'a> Runner<'a> {
 
     async fn attempt(&mut self, mut attempt: Attempt) {
         self.adopt_local_config().await;
-        let Prepared { launch, effective } = match self.host.prepare(&attempt.release, self.client.instance_uid()) {
+        let Prepared { launch, effective } = match self.prepare(&attempt.release) {
             Ok(Some(prepared)) => prepared,
             Ok(None) => return self.commit(attempt, AgentConfigMap::default()).await,
             Err(error) => return self.schedule.refuse(attempt.change, error.to_string(), Instant::now()),
@@ -210,6 +307,9 @@ impl<'a> Runner<'a> {
             Some(AgentPhase::Starting | AgentPhase::Reloading) => self.schedule.begin_trial(attempt),
             Some(AgentPhase::Troubled | AgentPhase::Refusing) | None => {
                 if let Err(reason) = self.host.validate(&launch).await {
+                    if self.give_up_counters(&attempt.release).await {
+                        return Box::pin(self.attempt(attempt)).await;
+                    }
                     return self.schedule.refuse(attempt.change, reason, Instant::now());
                 }
                 tracing::info!("Trying {}", attempt.change);
@@ -227,7 +327,7 @@ impl<'a> Runner<'a> {
         if current.has_run() {
             return;
         }
-        let Ok(Some(Prepared { launch, .. })) = self.host.prepare(current, self.client.instance_uid()) else { return };
+        let Ok(Some(Prepared { launch, .. })) = self.prepare(current) else { return };
         if self.host.validate(&launch).await.is_ok() {
             self.schedule.set_rendition(&launch.rendition);
         }
@@ -240,12 +340,13 @@ impl<'a> Runner<'a> {
     }
 
     async fn launch(&mut self, launch: Launch) {
+        self.data_flow.iter_mut().for_each(DataFlow::end_run);
         self.health_ends_at.get_or_insert_with(|| Instant::now() + RESTART_ALLOWANCE);
         if self.agent.as_mut().is_some_and(|agent| self.host.reload(agent, &launch)) {
             return;
         }
         self.stop().await;
-        match self.host.start(launch) {
+        match self.host.start(launch, self.data_flow.as_ref().map(DataFlow::port)) {
             Ok(agent) => self.agent = Some(agent),
             Err(error) => self.fail(format!("{error}, so the agent cannot start")),
         }
@@ -253,7 +354,7 @@ impl<'a> Runner<'a> {
 
     async fn start_current(&mut self) {
         let current = self.releases().current();
-        let launch = match self.host.prepare(current, self.client.instance_uid()) {
+        let launch = match self.prepare(current) {
             Ok(Some(Prepared { launch, effective })) => {
                 self.report_effective_config(effective);
                 launch
@@ -286,8 +387,7 @@ impl<'a> Runner<'a> {
 
     /// Returns the best that the policy allows in place of the current release, unless that is to run nothing.
     fn substitute(&mut self, reason: &str) -> Option<Launch> {
-        let uid = self.client.instance_uid();
-        let prepare = |release: Release| Some((self.host.prepare(&release, uid).ok()?, release));
+        let prepare = |release: Release| Some((self.prepare(&release).ok()?, release));
         let (prepared, release) = self.releases().substitutes().into_iter().find_map(prepare).unwrap_or_default();
         self.schedule.substitute(&release, reason);
         let Some(Prepared { launch, effective }) = prepared else {
@@ -310,6 +410,9 @@ impl<'a> Runner<'a> {
             return self.schedule.refuse(change, reason, Instant::now());
         }
         self.schedule.commit(change, releases);
+        if is_new {
+            self.data_flow.iter_mut().for_each(DataFlow::continue_run);
+        }
         self.report_effective_config(effective);
         self.follow_executable().await;
     }

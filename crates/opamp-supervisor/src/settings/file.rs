@@ -94,6 +94,7 @@ pub struct CapabilitiesSection {
     pub accepts_opamp_connection_settings: Option<bool>,
     pub accepts_other_connection_settings: Option<bool>,
     pub accepts_packages: Option<bool>,
+    pub reports_data_flow: Option<bool>,
     pub reports_own_metrics: Option<bool>,
     pub reports_own_logs: Option<bool>,
     pub reports_own_traces: Option<bool>,

@@ -29,6 +29,8 @@ pub struct Settings {
     pub server: ServerSettings,
     server_section: ServerSection,
     pub capabilities: CapabilitySet,
+    /// Whether the server may see the counters of a collector.
+    pub reports_data_flow: bool,
     pub agent: AgentSettings,
     /// An absolute path.
     pub storage: PathBuf,
@@ -102,6 +104,7 @@ impl Settings {
             server,
             server_section,
             capabilities: capabilities_of(&capabilities, agent.kind, &package_keys)?,
+            reports_data_flow: reports_data_flow(&capabilities, agent.kind)?,
             policy: policy_of(policy, agent.kind)?,
             agent,
             storage: storage.map_err(|error| Fault::new("storage.directory", error))?,
@@ -189,6 +192,16 @@ fn policy_of(section: PolicySection, kind: AgentKind) -> Result<Policy, Fault> {
         return Err(Fault::new("policy.directories", format!("{} must be an absolute path", relative.display())));
     }
     Ok(Policy { components, directories, environment })
+}
+
+fn reports_data_flow(given: &CapabilitiesSection, kind: AgentKind) -> Result<bool, Fault> {
+    match (kind, given.reports_data_flow) {
+        (AgentKind::Collector, given) => Ok(given.unwrap_or(true)),
+        (AgentKind::Generic, Some(true)) => {
+            Err(Fault::new("capabilities.reports_data_flow", "only a collector can do this; remove the key"))
+        }
+        (AgentKind::Generic, Some(false) | None) => Ok(false),
+    }
 }
 
 fn capabilities_of(given: &CapabilitiesSection, kind: AgentKind, keys: &[PackageKey]) -> Result<CapabilitySet, Fault> {

@@ -221,6 +221,11 @@ impl ClientSession {
         Ok(())
     }
 
+    /// Forgets the messages of a capability that have not been sent, for example because they are out of date.
+    pub fn withdraw_custom_messages(&mut self, capability: &str) {
+        self.outgoing_custom.retain(|message| message.capability != capability);
+    }
+
     /// Connects with other settings, and returns to the current ones if only those work (CON-09, CON-11). The result is
     /// an [`Event::SettingsTried`]. A call during a trial replaces that trial, which then has no result.
     pub fn try_settings(&mut self, settings: ServerSettings, now: Instant) {
