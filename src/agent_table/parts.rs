@@ -257,7 +257,7 @@ impl ReplicaParts {
         }
         facts.lacks_attributes = part.without_attributes.contains_key(&facts.uid);
         if part.payments.account(facts).is_overdrawn() {
-            facts.shorten_errors();
+            facts.shrink();
         }
     }
 

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use opamp_operator_core::agent_facts::{AgentFacts, Delivery, RevisionFacts, SelectedBy};
+use opamp_operator_core::{
+    agent_facts::{AgentFacts, Delivery, RevisionFacts, SelectedBy},
+    data_flow::Measurement,
+};
 
 /// Returns the version that knows the most. Among equal ones, that is the last.
 pub(super) fn latest<'a>(versions: impl Iterator<Item = &'a Arc<AgentFacts>> + Clone) -> Option<&'a Arc<AgentFacts>> {
@@ -14,8 +17,8 @@ pub(super) fn latest<'a>(versions: impl Iterator<Item = &'a Arc<AgentFacts>> + C
     current.max_by_key(|version| heard_at(version))
 }
 
-/// Adds to a version of an agent that polls what only other replicas have seen: that it was sent its revision, and the
-/// faults that start its soak again.
+/// Adds to a version of an agent that polls what only other replicas have seen: that it was sent its revision, the
+/// faults that start its soak again, and newer counters.
 pub(super) fn with_other_reports<'a>(
     chosen: &Arc<AgentFacts>,
     versions: impl Iterator<Item = &'a Arc<AgentFacts>>,
@@ -30,6 +33,9 @@ pub(super) fn with_other_reports<'a>(
             revision.delivery = Delivery::Sent;
             revision.undisturbed_since = revision.undisturbed_since.max(delivered.undisturbed_since);
         }
+        if has_newer_counters(other, &facts) {
+            Arc::make_mut(&mut facts).flow.clone_from(&other.flow);
+        }
         if let Some(disturbed_at) = other.disturbed_at(own) {
             revision.undisturbed_since = revision.undisturbed_since.max(disturbed_at);
         }
@@ -38,6 +44,14 @@ pub(super) fn with_other_reports<'a>(
         Arc::make_mut(&mut facts).revision = Some(revision);
     }
     facts
+}
+
+fn has_newer_counters(version: &AgentFacts, than: &AgentFacts) -> bool {
+    let reported_at = |facts: &AgentFacts| facts.flow.as_ref().and_then(|flow| flow.reported_at);
+    let [revision, own] = [version, than].map(|facts| facts.revision.as_ref().map(|revision| &revision.hash));
+    revision == own
+        && matches!(version.measurement(), Measurement::Taken(..))
+        && reported_at(version) > reported_at(than)
 }
 
 /// Returns the revision of a version, if it has this hash and has reached the agent.

@@ -1,6 +1,6 @@
 //! Custom capabilities and messages. Only admitted members of a fleet get them.
 
-use opamp::{InstanceUid, messages::CustomMessage, session::custom::CustomMessageError};
+use opamp::{InstanceUid, data_flow, messages::CustomMessage, session::custom::CustomMessageError};
 
 use super::{Bridge, agent_state::AgentState};
 
@@ -8,8 +8,14 @@ impl AgentState {
     /// Passes the custom capabilities of the fleet to the session. Returns whether they have changed.
     pub fn refresh_custom_capabilities(&mut self) -> bool {
         let fleet = self.admitting_fleet().cloned();
-        let names = fleet.iter().flat_map(|fleet| &fleet.custom_capabilities).map(|declared| &declared.capability);
-        self.session.set_custom_capabilities(names)
+        let declared = fleet.iter().flat_map(|fleet| &fleet.custom_capabilities).map(|declared| &*declared.capability);
+        // The other agents would only pay for it with memory and longer replies.
+        let built_in = (fleet.is_some() && self.announces_data_flow()).then_some(data_flow::CAPABILITY);
+        self.session.set_custom_capabilities(declared.chain(built_in))
+    }
+
+    pub fn announces_data_flow(&self) -> bool {
+        self.session.record().custom_capabilities.iter().any(|name| name == data_flow::CAPABILITY)
     }
 }
 

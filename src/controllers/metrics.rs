@@ -5,12 +5,13 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use kube::{ResourceExt as _, runtime::reflector::Store};
+use kube::ResourceExt as _;
 use opamp_operator_api::{
-    agent_fleet::{AgentFleet, AgentFleetStatus},
+    agent_fleet::AgentFleetStatus,
     condition::{ConditionStatus, ConditionType, find},
     rollout::RolloutPhase,
 };
+use opamp_operator_core::data_flow::throughput::{Throughput, throughput};
 use parking_lot::Mutex;
 use prometheus_client::{
     collector::Collector,
@@ -18,6 +19,8 @@ use prometheus_client::{
     metrics::{MetricType, counter::Counter, family::Family},
     registry::Registry,
 };
+
+use super::context::LeaderContext;
 
 /// The metric families of the controllers.
 #[derive(Clone, Debug, Default)]
@@ -40,17 +43,38 @@ impl ControllerMetrics {
     }
 }
 
-/// Reads the status of all fleets at each scrape. So a deleted fleet or a previous leader leaves no series behind.
+/// Reads the status and the members of all fleets at each scrape. So a deleted fleet or a previous leader leaves no
+/// series behind.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FleetStatusMetrics(Arc<Mutex<Weak<Store<AgentFleet>>>>);
+pub(super) struct FleetStatusMetrics(Arc<Mutex<Weak<LeaderContext>>>);
 
 /// The values of one fleet in one family, each with an optional label.
 type FleetSamples<'a> = Vec<(Option<(&'a str, &'a str)>, i64)>;
 
 impl FleetStatusMetrics {
-    /// Exports these fleets until the caller drops the store.
-    pub(super) fn export(&self, fleets: &Arc<Store<AgentFleet>>) {
-        *self.0.lock() = Arc::downgrade(fleets);
+    /// Exports the fleets of a leader until its context is dropped.
+    pub(super) fn export(&self, leader: &Arc<LeaderContext>) {
+        *self.0.lock() = Arc::downgrade(leader);
+    }
+
+    fn encode_throughput(&self, mut family: MetricEncoder<'_>) -> fmt::Result {
+        let Some(members) = self.0.lock().upgrade().map(|leader| leader.members.load_full()) else { return Ok(()) };
+        for (fleet, agents) in members.by_fleet() {
+            for (signal, Throughput { accepted, refused, sent, failed }) in throughput(agents) {
+                for (outcome, rate) in
+                    [("Accepted", accepted), ("Refused", refused), ("Sent", sent), ("Failed", failed)]
+                {
+                    let labels = [
+                        ("namespace", &*fleet.namespace),
+                        ("fleet", &*fleet.name),
+                        ("signal", signal.counter_suffix()),
+                        ("outcome", outcome),
+                    ];
+                    family.encode_family(&labels)?.encode_gauge(&rate)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     fn encode_family(
@@ -58,7 +82,7 @@ impl FleetStatusMetrics {
         mut family: MetricEncoder<'_>,
         samples: fn(&AgentFleetStatus) -> FleetSamples<'_>,
     ) -> fmt::Result {
-        for fleet in self.0.lock().upgrade().iter().flat_map(|store| store.state()) {
+        for fleet in self.0.lock().upgrade().iter().flat_map(|leader| leader.fleets.store.state()) {
             let namespace = fleet.namespace().unwrap_or_default();
             let name = fleet.name_any();
             for (label, value) in fleet.status.iter().flat_map(samples) {
@@ -80,6 +104,8 @@ impl Collector for FleetStatusMetrics {
         self.encode_family(encoder.encode_descriptor("fleet_agents", help, None, gauge)?, members)?;
         let help = "Whether a fleet is ready, with the reason";
         self.encode_family(encoder.encode_descriptor("fleet_ready", help, None, gauge)?, ready)?;
+        let help = "Items that the collectors of a fleet have handled in the last five minutes, by signal and outcome";
+        self.encode_throughput(encoder.encode_descriptor("fleet_items_per_second", help, None, gauge)?)?;
         let help = "Agents in the last rollout of a fleet, by state";
         self.encode_family(encoder.encode_descriptor("rollout_agents", help, None, gauge)?, verdicts)?;
         let help = "Time since the step of a rollout began; 0 if the rollout has ended";
@@ -93,6 +119,7 @@ fn members(status: &AgentFleetStatus) -> FleetSamples<'_> {
         ("Matched", agents.matched),
         ("Connected", agents.connected),
         ("Unhealthy", agents.unhealthy.unwrap_or_default()),
+        ("LosingData", agents.losing_data.unwrap_or_default()),
         ("Unknown", agents.unknown.unwrap_or_default()),
         ("UpToDate", agents.up_to_date),
         ("Failed", agents.failed),

@@ -88,6 +88,8 @@ fn headline(field @ FleetField { status, rollout, .. }: &FleetField) -> (CellSta
         }
         "AgentsUnknown" => (CellState::Unknown, format!("no news of {}", agents(field.count(CellState::Unknown)))),
         "RollingOut" => (CellState::Applying, format!("rolling out {update}, step {step}")),
+        "DataChanged" => (CellState::Unhealthy, format!("less data with {update}: waits for continue, step {step}")),
+        "BackendDown" => (CellState::Unhealthy, format!("{update} waits for a backend, step {step}")),
         "AwaitingContinue" => (CellState::Applying, format!("{update} waits for continue, step {step}")),
         "RolledBack" | "RolloutAborted" if status.current_revision.is_some() => {
             // Before the first step, the operator counts failed templates, but sends nothing.

@@ -120,6 +120,12 @@ impl<'a> FleetSummary<'a> {
                 (FleetHealth::InProgress, format!("Wait, or: kubectl opamp unfreeze {}", as_arguments(fleet)))
             }
             Some(FleetReason::AwaitingContinue) => (FleetHealth::InProgress, run("continue")),
+            Some(FleetReason::DataChanged) => {
+                (FleetHealth::InProgress, format!("Correct the edit, or accept the change: {}", run("continue")))
+            }
+            Some(FleetReason::BackendDown) => {
+                (FleetHealth::InProgress, format!("Repair the backend, or: {}", run("continue")))
+            }
             Some(FleetReason::RolledBack | FleetReason::RolloutHalted | FleetReason::RolloutAborted) => {
                 (FleetHealth::Faulty, format!("Correct the edit, or: {}", run("retry")))
             }

@@ -366,6 +366,11 @@ pub struct AgentCounts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0))]
     pub unhealthy: Option<i64>,
+    /// Connected members whose condition `DataFlowing` is False. Absent if
+    /// there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0))]
+    pub losing_data: Option<i64>,
     /// Connected members that have applied the configuration of their revision,
     /// or for which it contains none, and that have installed its packages.
     /// A member that gets only connection settings must have applied these.

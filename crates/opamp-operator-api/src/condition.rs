@@ -63,6 +63,8 @@ pub enum ConditionType {
     Healthy,
     /// The agent runs the configuration that its fleet offers.
     ConfigApplied,
+    /// The agent's collector delivers its data. Present only if the agent reports its counters.
+    DataFlowing,
     /// The agent has the packages that its fleet offers. Present only if the fleet offers any.
     PackagesInstalled,
     /// The agent has the certificate that its connection settings request. Present only if they request one.
@@ -84,6 +86,7 @@ impl ConditionType {
             Self::Connected => "Connected",
             Self::Healthy => "Healthy",
             Self::ConfigApplied => "ConfigApplied",
+            Self::DataFlowing => "DataFlowing",
             Self::PackagesInstalled => "PackagesInstalled",
             Self::CertificateIssued => "CertificateIssued",
             Self::CommandSent => "CommandSent",

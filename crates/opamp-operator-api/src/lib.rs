@@ -10,6 +10,7 @@ pub mod condition;
 pub mod connection_settings;
 pub mod crds;
 pub mod custom_capability;
+pub mod data_check;
 pub mod duration;
 pub mod enrollment;
 pub mod field_validation;

@@ -8,7 +8,11 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{duration, selector::AttributeSelector};
+use crate::{
+    data_check::{AcceptedLoss, DataCheckMode, DataFlowStatus},
+    duration,
+    selector::AttributeSelector,
+};
 
 /// The annotation of a fleet that contains a [`RolloutCommand`].
 pub const ROLLOUT_ANNOTATION: &str = "opamp.dev/rollout";
@@ -65,6 +69,18 @@ pub struct RolloutStrategy {
     /// Default: `Rollback`.
     #[serde(default)]
     pub failure_policy: FailurePolicy,
+    /// Whether a step checks that collectors deliver their data as before. It
+    /// needs agents that report their counters, as `opamp-supervisor` does.
+    ///
+    /// Possible values:
+    /// - `Enabled`: an agent that loses data has failed. If much less data
+    ///   arrives or leaves, the fleet is `Ready=False, DataChanged` until a
+    ///   user continues.
+    /// - `Disabled`: the counters do not affect rollouts.
+    ///
+    /// Default: `Enabled`.
+    #[serde(default)]
+    pub data_check: DataCheckMode,
 }
 
 impl Default for RolloutStrategy {
@@ -75,6 +91,7 @@ impl Default for RolloutStrategy {
             progress_deadline: default_progress_deadline(),
             max_failures: default_max_failures(),
             failure_policy: FailurePolicy::default(),
+            data_check: DataCheckMode::default(),
         }
     }
 }
@@ -260,6 +277,10 @@ pub struct RolloutStatus {
     /// is `Progressing`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub agents: RolloutCounts,
+    /// What the counters say about the agents that have the update. Absent
+    /// until one runs it, and if the attempt does not check data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_flow: Option<DataFlowStatus>,
     /// What the leader tells the other replicas, and the next leader. Do not
     /// depend on it; any version of the operator may change it.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -298,6 +319,11 @@ pub struct RolloutProtocol {
     #[serde(skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub substitutes: i32,
+    /// What a user has accepted with `continue`, for the rest of the attempt:
+    /// `FewerSpans`, `FewerMetricPoints`, `FewerLogRecords` or `Outage`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 4), extend("x-kubernetes-list-type" = "atomic"))]
+    pub accepted_losses: Vec<AcceptedLoss>,
     /// What has started the attempt.
     ///
     /// Possible values:

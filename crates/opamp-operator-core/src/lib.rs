@@ -2,6 +2,7 @@
 
 pub mod agent_facts;
 pub mod agent_summary;
+pub mod data_flow;
 pub mod events;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fixtures;

@@ -21,8 +21,14 @@ pub const MAX_LISTED_FLEETS: usize = 64;
 /// The reasons of a rollout that runs.
 const RUNNING: &[FleetReason] = &[FleetReason::Progressing, FleetReason::RollingOut];
 /// The reasons of a rollout that something holds up.
-const HELD: &[FleetReason] =
-    &[FleetReason::Frozen, FleetReason::Paused, FleetReason::WaitingForAgents, FleetReason::WaitingForOtherFleets];
+const HELD: &[FleetReason] = &[
+    FleetReason::BackendDown,
+    FleetReason::DataChanged,
+    FleetReason::Frozen,
+    FleetReason::Paused,
+    FleetReason::WaitingForAgents,
+    FleetReason::WaitingForOtherFleets,
+];
 /// The reasons for `Ready=False` that are part of a normal rollout, or that a user has asked for.
 const EXPECTED: &[FleetReason] = &[
     FleetReason::Progressing,

@@ -142,7 +142,7 @@ fn update_conditions(status: &AgentStatus, changes: &[(AgentReason, String)], no
 fn conditions_behind_ready() -> Vec<ConditionType> {
     let mut kinds = vec![ConditionType::Accepted, ConditionType::Matched, ConditionType::Connected];
     kinds.extend(prerequisites().map(|(_, condition)| condition));
-    kinds.extend([ConditionType::ConfigApplied, ConditionType::Healthy]);
+    kinds.extend([ConditionType::ConfigApplied, ConditionType::Healthy, ConditionType::DataFlowing]);
     kinds
 }
 

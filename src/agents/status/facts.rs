@@ -88,6 +88,7 @@ pub fn facts(view: &AgentView, context: FactsContext<'_>) -> Option<AgentFacts> 
         settings: settings_facts(view, settings.as_ref(), previous).map(Box::new),
         failed: failed.map(|it| Box::new(FailedConfig { error: gist(&it.error, FAILURE_LIMIT).into(), at: it.at })),
         pod: pod(view, previous),
+        flow: None,
     };
     if let LivenessView::Disconnected { since, .. } = connection.liveness
         && let Some(connected) = &mut next.connected

@@ -38,6 +38,7 @@ use opamp_operator_api::{agent::AgentStatus, reasons::AgentReason};
 use opamp_operator_core::{
     agent_facts::{AgentFacts, Delivery, RevisionFacts},
     agent_summary::{AgentSummary, RequestsSummary},
+    data_flow::tracker::FlowTracker,
     fleets::{AssignmentInput, FleetEntry, FleetSnapshot, Received},
     rollout::progress::OfferProgress,
 };
@@ -76,6 +77,8 @@ pub struct AgentState {
     pub object: Option<Arc<AgentSummary>>,
     /// What the leader is told about the agent. Each decision that changes the agent updates it.
     pub facts: Option<Arc<AgentFacts>>,
+    /// `None` unless the agent reports its counters.
+    pub flow: Option<Box<FlowTracker>>,
     /// Reports to an earlier process that the agent has not repeated.
     pub inherited: Option<Arc<AgentStatus>>,
     /// When the next command in that object is due.
@@ -130,6 +133,7 @@ impl AgentState {
             status: StatusOwnership::default(),
             object,
             facts: None,
+            flow: None,
             inherited: None,
             next_command_at: None,
             assignment: AgentAssignment::default(),
@@ -183,7 +187,9 @@ impl AgentState {
         let facts = self.facts.as_ref().map_or(0, |facts| facts.memory_bytes());
         let inherited = if self.inherited.is_some() { INHERITED_BYTES } else { 0 };
         let former = self.assignment.former_attributes().map_or(0, Attributes::memory_bytes);
-        self.memory.record(EMPTY_AGENT_BYTES + 2 * self.session.record().memory_bytes() + facts + inherited + former);
+        let flow = self.flow.as_deref().map_or(0, FlowTracker::memory_bytes);
+        let record = 2 * self.session.record().memory_bytes();
+        self.memory.record(EMPTY_AGENT_BYTES + record + facts + inherited + former + flow);
     }
 
     /// Drops what only a connected agent needs, or one whose status must still be written.

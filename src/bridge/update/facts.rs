@@ -32,6 +32,7 @@ impl AgentUpdate<'_> {
             return;
         }
         let Some(mut next) = self.next_facts() else { return };
+        self.follow_data_flow(&mut next);
         if self.state.facts.as_deref() == Some(&next) && !must_show_poll {
             return;
         }

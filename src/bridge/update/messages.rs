@@ -37,7 +37,7 @@ impl AgentUpdate<'_> {
         // This must precede the look-up of the offer, which depends on the client's identity and on the attributes.
         let mut processed = self.pass_to_session(client, inbound);
         self.refresh();
-        if let Some(message) = processed.one_time.take() {
+        if let Some(message) = processed.one_time.take().and_then(|message| self.take_report(message)) {
             let fleet = self.state.admitting_fleet().cloned();
             self.act(AgentAction::Publish { fleet, message });
         }

@@ -10,6 +10,7 @@
 //! | `effective_config` | when the agent's effective configuration is stored or requested |
 //! | `certificate_requests` | certificate requests |
 //! | `commands` | what users request in the spec of the agent |
+//! | `data_flow` | reports about the agent's data |
 //! | `facts` | what the leader is told about the agent |
 //! | `objects` | changes in the cluster, and claims of other replicas |
 
@@ -18,6 +19,7 @@ mod audit;
 pub mod certificate_requests;
 mod commands;
 mod connection;
+mod data_flow;
 mod effective_config;
 mod facts;
 mod messages;
@@ -28,6 +30,7 @@ use std::sync::Arc;
 
 use opamp::{
     InstanceUid,
+    data_flow::Report,
     session::{Changed, Channel, Effects, Outbound, Reidentified, Session},
     time::Now,
     violation::Violation,
@@ -67,6 +70,8 @@ pub struct AgentUpdate<'a> {
     needs_push: bool,
     /// The files that the bridge has rendered for this decision.
     rendered: Option<Arc<AgentFiles>>,
+    /// What the agent has just reported about its data.
+    flow_report: Option<Report>,
     actions: AgentActions,
 }
 
@@ -86,6 +91,7 @@ impl<'a> AgentUpdate<'a> {
             heard: Heard::Nothing,
             needs_push: false,
             rendered: None,
+            flow_report: None,
             actions: AgentActions::default(),
         }
     }

@@ -62,6 +62,11 @@ impl Members {
         self.fleets.members.get(fleet).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns the members of each fleet that has any.
+    pub fn by_fleet(&self) -> &FleetMembers {
+        &self.fleets.members
+    }
+
     /// Returns how many members of a fleet have no object.
     pub fn without_object(&self, fleet: &ObjectKey) -> usize {
         self.fleets.without_object.get(fleet).copied().unwrap_or_default()

@@ -75,8 +75,8 @@ const NAME_TAKEN: &str = "it exists, but its content is not from the operator; d
 /// Runs the controller until the future is dropped.
 pub async fn run(context: &Arc<LeaderContext>) {
     let replica = &context.replica;
-    let store = Arc::new(context.fleets.store.clone());
-    replica.metrics.fleets.export(&store);
+    let store = context.fleets.store.clone();
+    replica.metrics.fleets.export(context);
     let client_cas = WatchStream::new(replica.unusable_cas.clone()).map(drop);
     let issuers = WatchStream::new(replica.certificates.faults.subscribe()).map(drop);
     let offers = WatchStream::new(replica.fleet_cache.generation()).map(drop);

@@ -6,7 +6,8 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt as _;
 use opamp_operator_api::{
-    agent_fleet::AgentFleet,
+    agent_fleet::{AgentFleet, AgentFleetStatus},
+    data_check::DataFlowResult,
     rollout::{RolloutCounts, RolloutPace, RolloutPhase, RolloutStatus},
 };
 
@@ -42,6 +43,9 @@ pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
     if summary.health != FleetHealth::InProgress || !summary.remedy.is_empty() {
         page.line(summary.message);
     }
+    if let Some(recovery) = recovery(&rollout, &status) {
+        page.line(recovery);
+    }
     match pending_command(fleet) {
         Some(command) => page.line(format!("Waiting for the operator to carry out {command}.")),
         None if summary.remedy.is_empty() => {}
@@ -54,6 +58,22 @@ pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
         page.styled(YELLOW, notice);
     }
     page
+}
+
+/// Says how far a change that has lost data has got, and whether that is over.
+fn recovery(rollout: &RolloutStatus, status: &AgentFleetStatus) -> Option<String> {
+    let has_lost_data = rollout.data_flow.as_ref()?.result == DataFlowResult::Lost;
+    if !has_lost_data || rollout.phase != RolloutPhase::RolledBack {
+        return None;
+    }
+    let RolloutCounts { given, affected, .. } = rollout.agents;
+    let agents = status.agents.as_ref()?;
+    let state = match agents.losing_data {
+        Some(losing) => format!("Agents that still lose data: {losing}."),
+        None if agents.up_to_date < agents.connected => "The rollback is under way.".into(),
+        None => "No agent loses data any more.".into(),
+    };
+    Some(format!("{given} of {affected} agents had the change. {state}"))
 }
 
 /// Rounds up, so that one failed agent among thousands is visible. The largest part makes room for this.

@@ -136,6 +136,13 @@ readiness_reasons! {
         SecretWaiting is NotReady => "Roll out only the new values with the command in the message, or remove `spec.revision`.",
         /// The agents of a step with `soak: Manual` have succeeded.
         AwaitingContinue is NotReady => "Check the agents, then continue with the command in the message.",
+        /// With the update, much less data arrives at an agent or leaves it: a
+        /// new filter, another port, a removed pipeline. The message has the
+        /// numbers.
+        DataChanged is NotReady => "If that is intended, continue with the command in the message. Otherwise correct the edit, or abort the rollout.",
+        /// An agent with the update cannot deliver its data, but nothing shows
+        /// that the update is the cause: most other agents have the same problem.
+        BackendDown is NotReady => "Repair the backend; the rollout then goes on by itself. To go on without it, continue with the command in the message.",
         /// The update has failed, and all agents return to the current revision.
         RolledBack is Stalled => "Correct the configuration, or retry with the command in the message. `status.failures` names the agents.",
         /// The update has failed, and all agents keep the revision that they have.
@@ -334,7 +341,7 @@ macro_rules! agent_reasons {
 agent_reasons! {
     /// The reasons of an `Agent`'s conditions.
     AgentReason {
-        /// The agent is connected, does not report that it is unhealthy, and
+        /// The agent is connected, reports neither bad health nor lost data, and
         /// runs the configuration that its fleet offers.
         AsDesired is Ready True => "",
         /// A fleet selects the agent: `status.fleet`.
@@ -418,6 +425,22 @@ agent_reasons! {
         /// The agent accepts remote configuration, but does not report the
         /// result.
         ReportUnsupported is ConfigApplied Unknown => "If it can, enable the capability ReportsRemoteConfig in the agent.",
+        /// An exporter has sent data within the last five minutes, and none
+        /// fails or stalls.
+        Flowing is DataFlowing True => "",
+        /// An exporter has given up more than a fifth of its latest data.
+        ExporterFailing is DataFlowing False => "Check the exporter's credentials and its backend. The collector's log has the error.",
+        /// Data waits at an exporter, and none leaves.
+        ExporterStalled is DataFlowing False => "Check the exporter's endpoint, and that its backend runs. The collector's log has the error.",
+        /// The receivers refuse more than a fifth of the latest data.
+        ReceiverRefusing is DataFlowing False => "Check the limits of the processor `memory_limiter`, and the collector's log.",
+        /// Data arrives, and the collector has only the exporter `nop`.
+        NothingExported is DataFlowing False => "Add an exporter to the pipelines.",
+        /// No exporter has sent anything within the last five minutes, or since
+        /// the collector has started after a fault.
+        NoTraffic is DataFlowing Unknown => "",
+        /// The agent cannot read the counters of its collector.
+        NoCounters is DataFlowing Unknown => "See the supervisor's log. Set `service.telemetry.metrics` in a file, not on the collector's command line.",
         /// The agent has all packages of its revision.
         Installed is PackagesInstalled True => "",
         /// The agent has not started to install a package.

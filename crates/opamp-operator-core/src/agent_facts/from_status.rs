@@ -75,6 +75,7 @@ impl AgentFacts {
             settings: status.connection_settings.as_ref().map(|settings| Box::new(settings.into())),
             failed: failed.map(|failed| Box::new(FailedConfig { error: (*failed.error).into(), at: failed.at.0 })),
             pod: connection.and_then(|connection| connection.pod.as_ref()).map(|pod| (*pod.name).into()),
+            flow: None,
         }
     }
 }

@@ -10,7 +10,7 @@ mod news;
 mod table_entry;
 #[cfg(test)]
 mod tests;
-mod wire;
+pub(crate) mod wire;
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,7 +31,7 @@ pub use self::{
     news::{Coverage, News},
     table_entry::{TableEntry, TableLine, WITHOUT_OBJECT_PATH},
 };
-use crate::{agent_summary::Interner, rollout::progress::OfferProgress};
+use crate::{agent_summary::Interner, data_flow::FlowFacts, rollout::progress::OfferProgress};
 
 /// The state of one agent. Replicas of different versions exchange it as JSON, so a new field needs a default.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -104,6 +104,9 @@ pub struct AgentFacts {
     /// The name of the agent's pod, if a token has proven it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Box<str>>,
+    /// What its counters say. `None` if it reports none, or if the facts come from its object.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "wire::flow")]
+    pub flow: Option<Arc<FlowFacts>>,
 }
 
 /// Why an agent is unknown.
@@ -397,7 +400,8 @@ impl AgentFacts {
         let refusal = if let OfferProgress::Refused(refusal) = &self.progress { Some(&refusal.message) } else { None };
         let failure = self.failed.as_ref().map(|failed| &failed.error);
         let texts = [refusal, failure, self.health_error.as_ref(), self.pod.as_ref()];
-        FIXED_BYTES + texts.into_iter().flatten().map(|text| BYTES_PER_TEXT + text.len()).sum::<usize>()
+        let flow = self.flow.as_deref().map_or(0, FlowFacts::memory_bytes);
+        FIXED_BYTES + flow + texts.into_iter().flatten().map(|text| BYTES_PER_TEXT + text.len()).sum::<usize>()
     }
 
     /// Returns whether the attributes are no larger than those of usual agents.
@@ -407,8 +411,8 @@ impl AgentFacts {
         self.attributes.memory_bytes() <= USUAL_BYTES
     }
 
-    /// Keeps only a few words of each error, to save memory.
-    pub fn shorten_errors(&mut self) {
+    /// Keeps only a few words of each error, and few counters, to save memory.
+    pub fn shrink(&mut self) {
         /// Enough to recognise an error, and little beside the fixed size of the facts.
         const SHORT_BYTES: usize = 80;
         let refusal =
@@ -416,6 +420,9 @@ impl AgentFacts {
         let failure = self.failed.as_mut().map(|failed| &mut failed.error);
         for error in [refusal, failure, self.health_error.as_mut()].into_iter().flatten() {
             *error = shorten(error, SHORT_BYTES).into();
+        }
+        if let Some(flow) = &mut self.flow {
+            Arc::make_mut(flow).shrink();
         }
     }
 }

@@ -58,7 +58,9 @@ impl TableEntry {
     }
 
     fn conditions(&self) -> Vec<Condition> {
-        let known = [self.facts.connected, self.facts.healthy, self.facts.config_applied];
+        let flow =
+            self.facts.flow.as_ref().and_then(|flow| Some(ConditionFacts::next(None, flow.reason?, flow.reported_at?)));
+        let known = [self.facts.connected, self.facts.healthy, self.facts.config_applied, flow];
         let mut conditions: Vec<_> = known.into_iter().flatten().filter_map(|it| self.condition(it)).collect();
         if self.is_unknown {
             for condition in conditions.iter_mut().filter(|it| it.type_ == ConditionType::Connected.as_str()) {

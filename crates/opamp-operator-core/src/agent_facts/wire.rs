@@ -136,3 +136,19 @@ pub mod attributes {
         })
     }
 }
+
+pub mod flow {
+    use std::sync::Arc;
+
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
+
+    use crate::data_flow::FlowFacts;
+
+    pub fn serialize<S: Serializer>(value: &Option<Arc<FlowFacts>>, serializer: S) -> Result<S::Ok, S::Error> {
+        value.as_deref().serialize(serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Arc<FlowFacts>>, D::Error> {
+        Ok(Option::<FlowFacts>::deserialize(deserializer)?.map(Arc::new))
+    }
+}

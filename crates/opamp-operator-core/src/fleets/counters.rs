@@ -152,6 +152,9 @@ impl FleetCounters {
 
     fn add_connected(&mut self, agent: &AgentFacts) {
         self.counts.connected += 1;
+        if agent.loses_data() {
+            *self.counts.losing_data.get_or_insert_default() += 1;
+        }
         match agent.healthy.as_ref().map(|healthy| healthy.status) {
             Some(ConditionStatus::True) => self.counts.healthy += 1,
             Some(ConditionStatus::False) => *self.counts.unhealthy.get_or_insert_default() += 1,

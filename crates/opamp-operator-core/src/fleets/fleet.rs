@@ -396,6 +396,13 @@ impl FleetEntry {
         if update.hash().short() == revision { attempt.as_deref() } else { None }
     }
 
+    /// Returns the rollout epoch at the start of the last attempt, or 0.
+    #[must_use]
+    pub fn last_attempt_epoch(&self) -> i64 {
+        let Offering::Revisions(revisions) = &self.offering else { return 0 };
+        revisions.attempt.as_ref().map_or(0, |attempt| attempt.rollout_epoch)
+    }
+
     /// Returns whether members get an update that has neither been completed nor rolled back.
     #[must_use]
     pub fn is_rolling_out(&self) -> bool {

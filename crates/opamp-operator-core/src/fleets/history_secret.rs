@@ -41,6 +41,7 @@ impl FleetHistory {
         // number of agents in the step shows that they are missing.
         if rollout.phase == RolloutPhase::Progressing {
             let RolloutCounts { given, succeeded, .. } = rollout.agents;
+            rollout.data_flow = None;
             let expected = if succeeded < given { given } else { 0 };
             rollout.agents =
                 RolloutCounts { affected: expected, given: expected, pending: expected, ..RolloutCounts::default() };

@@ -19,7 +19,7 @@ use super::{
     requests::has_new_content,
     results::StepResults,
     shared_edit::{Hold, may_be_held},
-    steps::{NextStep, are_most_reconnecting, next_step, substitute},
+    steps::{NextStep, Proof, are_most_reconnecting, next_step, substitute},
     transitions::Rollout,
     verdict::after,
 };
@@ -74,6 +74,9 @@ impl Step<'_> {
         }
         if self.rollout.state.step == 0 {
             return self.before_first_step();
+        }
+        if let Some(reason) = results.data.obstacle(results.counts.failed, results.tolerated) {
+            return Gate::Wait(reason);
         }
         if let Some(target) = Threshold::target_of(&self.rollout.state) {
             return self.between_waves(target, results);
@@ -168,11 +171,11 @@ impl Step<'_> {
             return Gate::Pass(NextStep::Complete);
         }
         let has_succeeded = self.has_succeeded(results);
-        if !has_succeeded && results.timeout <= self.inputs.news.until {
+        if !has_succeeded && results.awaiting_data == 0 && results.timeout <= self.inputs.news.until {
             return Gate::Stop;
         }
         if self.may_add_agents()
-            && let Some(agent) = substitute(&self.rollout.state, self.affected, self.now)
+            && let Some(agent) = substitute(&self.rollout.state, self.affected, self.needed_proof(results), self.now)
         {
             return Gate::AddCanary(agent);
         }
@@ -195,6 +198,12 @@ impl Step<'_> {
             return Gate::Wait(FleetReason::RollingOut);
         }
         self.next_step().map_or(Gate::Wait(FleetReason::WaitingForAgents), Gate::Pass)
+    }
+
+    fn needed_proof(&self, results: &StepResults) -> Proof {
+        let is_unchecked = self.rollout.state.data_flow.is_some() && results.data.flowing == 0;
+        let is_accepted = !self.rollout.state.internal.accepted_losses.is_empty();
+        if is_unchecked && !is_accepted { Proof::Traffic } else { Proof::Health }
     }
 
     /// Returns whether members that the update does not affect would make it the last good revision. After the rollout,

@@ -3,6 +3,7 @@
 use kube_core::ResourceExt as _;
 use opamp_operator_api::{
     agent_fleet::{AgentFailure, AgentFleet, AgentFleetStatus},
+    data_check::DataFlowResult,
     freeze::FREEZE_ANNOTATION,
     reasons::FleetReason,
     rollout::{ROLLOUT_ANNOTATION, RolloutCounts, RolloutPhase, RolloutStatus, RolloutVerb},
@@ -30,6 +31,20 @@ pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatu
         FleetReason::AwaitingContinue => {
             format!("{}. To continue: {}", story.progress(), story.command(RolloutVerb::Continue(story.rollout.step)))
         }
+        FleetReason::DataChanged => format!(
+            "{}; that may be intended, so {} waits in step {}. To accept it: {}",
+            story.data_finding(),
+            story.revision(),
+            story.rollout.step,
+            story.command(RolloutVerb::Continue(story.rollout.step))
+        ),
+        FleetReason::BackendDown => format!(
+            "{}; nothing shows that {} is the cause, so it waits in step {} until data flows again. To go on now: {}",
+            story.data_finding(),
+            story.revision(),
+            story.rollout.step,
+            story.command(RolloutVerb::Continue(story.rollout.step))
+        ),
         // Without a count, the text stays the same while more agents fail.
         FleetReason::AgentsFailed => story.with_cause(|agent| format!("{} fails on {agent}", story.revision())),
         FleetReason::ConfigUnsupported => {
@@ -43,7 +58,7 @@ pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatu
                 .into()
         }
         FleetReason::RolledBack | FleetReason::RolloutHalted | FleetReason::RolloutAborted => story.stopped(reason),
-        FleetReason::Completed => format!("{} is offered to all members", story.revision()),
+        FleetReason::Completed => format!("{} is offered to all members{}", story.revision(), story.unchecked_data()),
         _ => story.progress(),
     }
 }
@@ -113,6 +128,19 @@ impl<'a> Story<'a> {
             text = format!("{text}; {agents} {what}");
         }
         text
+    }
+
+    fn data_finding(&self) -> &str {
+        self.rollout.data_flow.as_ref().map_or("", |data| &data.message)
+    }
+
+    fn unchecked_data(&self) -> &'static str {
+        match self.rollout.data_flow.as_ref().map(|data| data.result) {
+            Some(DataFlowResult::NoTraffic) => "; data was not checked, because no agent had traffic",
+            Some(DataFlowResult::NoCounters) => "; data was not checked, because no agent reports counters",
+            Some(DataFlowResult::Measuring) => "; data was not checked, because a user has ended the step",
+            Some(_) | None => "",
+        }
     }
 
     fn paused(&self) -> String {

@@ -7,6 +7,7 @@
 //! | Since when does an agent have its revision, and how did it do before? | [`offered_revision`] |
 //! | What has the agent done with its offers? | [`progress`], [`offer_kinds`] |
 //! | Has the update succeeded or failed on this agent? | [`verdict`]; [`results`] adds them up |
+//! | Does it lose data there, and is it to blame? | [`data_check`], [`witnesses`]; [`data_results`] adds them up |
 //! | Does the step pass, wait or stop? | [`gate`] |
 //! | Who is in the next step, and in its next wave? | [`steps`]; [`preview`] lists all steps in advance |
 //! | Must the fleet wait for others with the same edit? | [`shared_edit`] |
@@ -22,6 +23,8 @@
 //! [`AgentFacts`](crate::agent_facts::AgentFacts).
 
 pub mod affected_agents;
+mod data_check;
+mod data_results;
 mod evidence;
 mod gate;
 pub mod history;
@@ -42,3 +45,4 @@ mod tests;
 mod transitions;
 pub mod urgency;
 mod verdict;
+mod witnesses;

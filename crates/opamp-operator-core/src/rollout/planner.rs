@@ -308,6 +308,7 @@ impl Planner<'_> {
             Gate::Pass(next) => self.pass(next, affected),
             Gate::PassByCommand(next) => {
                 self.rollout.accept_failures();
+                self.rollout.accept_losses(&results.data.losses);
                 self.pass(next, affected)
             }
         }
@@ -356,7 +357,10 @@ impl Planner<'_> {
     /// Writes the results of the agents in the step into the status, and returns them.
     fn record_results(&mut self, affected: &[AffectedAgent]) -> StepResults {
         let results = StepResults::of(&self.step(affected));
-        self.rollout.state.agents = results.counts;
+        let state = &mut self.rollout.state;
+        state.agents = results.counts;
+        state.data_flow =
+            results.data.status(results.counts.failed, results.tolerated, &state.internal.accepted_losses);
         self.rollout.status.failures.clone_from(&results.failures);
         self.deadline = results.deadline;
         if results.unknown == 0 && self.inputs.news.coverage == Coverage::Complete {

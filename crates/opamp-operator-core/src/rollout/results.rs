@@ -13,6 +13,8 @@ use opamp_operator_api::{
 
 use super::{
     affected_agents::AffectedAgent,
+    data_check::{DataCheck, DataVerdict},
+    data_results::DataResults,
     gate::Step,
     order::{AgentOrder, Threshold},
     progress::OfferProgress,
@@ -41,10 +43,13 @@ pub(super) struct StepResults {
     /// How many agents may be in the step, but are unknown.
     pub unknown: i64,
     pub failures: Vec<AgentFailure>,
+    pub data: DataResults,
     /// When the next verdict changes by itself.
     pub deadline: Option<Timestamp>,
     /// When the step has taken too long.
     pub timeout: Timestamp,
+    /// The agents that only their data keeps from succeeding.
+    pub awaiting_data: i64,
     /// The agents that would have failed, if the operator had not lacked memory.
     maybe_refused: i64,
     /// The connected agents that only later steps reach.
@@ -80,7 +85,13 @@ impl StepResults {
     }
 
     fn add_member(&mut self, member: &AffectedAgent, criteria: &StepCriteria<'_>) {
-        let verdict = criteria.verdict(&member.agent, member.progress());
+        let (verdict, data) = criteria.verdict(&member.agent, member.progress());
+        if let Some(data) = data {
+            self.data.add(&member.agent, data);
+        }
+        if let Some(DataVerdict::Measuring(until)) = data {
+            self.look_again_at(until);
+        }
         if member.is_unplaced() && matches!(verdict, Verdict::Unknown) {
             // It stops the step, but a new leader must not expect it there.
             self.unknown += 1;
@@ -136,6 +147,11 @@ impl StepResults {
                 self.counts.soaking += agents;
                 self.add_pending(*until, agents);
             }
+            Verdict::AwaitsData => {
+                self.counts.soaking += agents;
+                self.counts.pending += agents;
+                self.awaiting_data += agents;
+            }
             Verdict::Pending(until) => self.add_pending(*until, agents),
         }
         self.counts.given += agents;
@@ -143,7 +159,11 @@ impl StepResults {
 
     fn add_pending(&mut self, until: Timestamp, agents: i64) {
         self.counts.pending += agents;
-        self.deadline = Some(self.deadline.map_or(until, |earlier| earlier.min(until)));
+        self.look_again_at(until);
+    }
+
+    fn look_again_at(&mut self, time: Timestamp) {
+        self.deadline = Some(self.deadline.map_or(time, |earlier| earlier.min(time)));
     }
 
     /// Counts the agents that the status has in this step, but the leader does not know. If an agent has no object, or
@@ -215,6 +235,7 @@ fn criteria<'a>(step: &Step<'a>, order: &AgentOrder) -> StepCriteria<'a> {
         observed_since: step.started_at().max(step.inputs.leading_since),
         resumed_at: step.inputs.news.resumed_at,
         full_shares: &step.inputs.news.full_shares,
+        data_check: DataCheck::of(step),
         timeout: Timestamp::MAX,
         now: step.inputs.news.until,
     };

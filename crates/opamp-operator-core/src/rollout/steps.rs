@@ -96,9 +96,10 @@ fn first_step(
 }
 
 /// Orders agents by how much their result says about an update, best first.
-fn canary_rank(member: &AffectedAgent) -> (bool, bool, bool, Reverse<u8>, Bucket) {
+fn canary_rank(member: &AffectedAgent) -> impl Ord + use<> {
     let agent = &member.agent;
-    (agent.is_unknown(), agent.has_problem(), !agent.reports_results(), Reverse(member.changed_kinds), member.bucket)
+    let obstacles = (agent.is_unknown(), agent.has_problem(), !agent.reports_results());
+    (obstacles, Reverse(member.changed_kinds), Reverse(agent.flowing_signals()), member.bucket)
 }
 
 /// Returns the positions of the agents that a step can choose, in ascending order.
@@ -130,9 +131,22 @@ pub(super) fn are_most_reconnecting(affected: &[AffectedAgent], now: Timestamp) 
     returning > affected.iter().filter(|member| member.agent.is_connected()).count()
 }
 
+/// What an agent of the first step must be able to show.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Proof {
+    Health,
+    /// The step has not seen any data flow yet.
+    Traffic,
+}
+
 /// Returns a healthy agent for the first step, if the agents of that step prove nothing: they were gone before they got
-/// the update, or were already unhealthy.
-pub(super) fn substitute(rollout: &RolloutStatus, affected: &[AffectedAgent], now: Timestamp) -> Option<InstanceUid> {
+/// the update, were already unhealthy, or have no traffic while others do.
+pub(super) fn substitute(
+    rollout: &RolloutStatus,
+    affected: &[AffectedAgent],
+    proof: Proof,
+    now: Timestamp,
+) -> Option<InstanceUid> {
     if rollout.step != 1 || rollout.internal.substitutes >= MAX_SUBSTITUTES || rollout.internal.selector.is_some() {
         return None;
     }
@@ -144,8 +158,13 @@ pub(super) fn substitute(rollout: &RolloutStatus, affected: &[AffectedAgent], no
     let threshold = Threshold::of(rollout);
     let available = affected.iter().filter(|member| member.is_available() && !member.agent.awaits_delivery());
     let healthy = available.filter(|member| !member.agent.is_unhealthy());
-    if healthy.clone().any(|member| threshold.includes(member.position(&order))) {
+    let is_in_step = |member: &AffectedAgent| threshold.includes(member.position(&order));
+    if !healthy.clone().any(is_in_step) {
+        return Some(healthy.min_by_key(|member| canary_rank(member))?.agent.uid);
+    }
+    if proof == Proof::Health {
         return None;
     }
-    Some(healthy.min_by_key(|member| canary_rank(member))?.agent.uid)
+    let with_traffic = healthy.filter(|member| !is_in_step(member) && member.agent.flowing_signals() > 0);
+    Some(with_traffic.min_by_key(|member| canary_rank(member))?.agent.uid)
 }

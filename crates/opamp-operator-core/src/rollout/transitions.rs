@@ -1,12 +1,13 @@
 //! How each decision changes the status of a fleet. Nothing here decides. `docs/rollouts.md` has a picture.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::BTreeSet};
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use opamp::InstanceUid;
 use opamp_operator_api::{
     agent_fleet::{AgentFleet, AgentFleetStatus, RevisionOutcome},
+    data_check::{AcceptedLoss, DataFlowResult, DataFlowStatus},
     reasons::{FleetReason, ReadinessReason as _},
     rollout::{
         FailurePolicy, RolloutPace, RolloutPhase, RolloutProtocol, RolloutStatus, RolloutStep, RolloutStrategy,
@@ -164,6 +165,15 @@ impl<'a> Rollout<'a> {
     pub fn accept_failures(&mut self) {
         // Before the first step, these are the failed templates of the whole fleet. They would hide other failures.
         self.state.accepted_failures = if self.state.step > 0 { self.state.agents.failed } else { 0 };
+    }
+
+    /// Lets the agents of this step and of all later ones have these losses.
+    pub fn accept_losses(&mut self, losses: &BTreeSet<AcceptedLoss>) {
+        if losses.is_empty() {
+            return;
+        }
+        self.state.internal.accepted_losses.extend(losses);
+        self.state.data_flow = Some(DataFlowStatus { result: DataFlowResult::Accepted, message: String::new() });
     }
 
     pub fn enter_step(&mut self, number: usize, canaries: &[InstanceUid]) {

@@ -11,6 +11,7 @@ use opamp_operator_api::{
 };
 
 use super::{
+    data_check::{DataCheck, DataVerdict},
     order::Threshold,
     progress::{OfferProgress, RefusedOffer},
 };
@@ -35,6 +36,8 @@ pub(super) enum Verdict<'a> {
     Soaking(Timestamp),
     /// The verdict changes at this time, unless the agent reports something before.
     Pending(Timestamp),
+    /// It runs the update, but its data needs more time, a backend, or a user. The check of data has its own deadlines.
+    AwaitsData,
     Failed(Failure<'a>),
     /// It has missed a deadline, but the operator may have refused it for lack of memory.
     MaybeRefused,
@@ -106,6 +109,8 @@ pub(super) struct StepCriteria<'a> {
     pub resumed_at: Option<Timestamp>,
     /// See [`News::full_shares`](crate::agent_facts::News::full_shares).
     pub full_shares: &'a BTreeSet<u64>,
+    /// `None` if the step does not check data.
+    pub data_check: Option<DataCheck<'a>>,
     /// When all agents that are still pending have failed.
     pub timeout: Timestamp,
     /// The time until which the facts are complete.
@@ -113,11 +118,60 @@ pub(super) struct StepCriteria<'a> {
 }
 
 impl StepCriteria<'_> {
-    /// Returns the verdict of an agent in the step.
-    pub fn verdict<'a>(&self, agent: &'a AgentFacts, progress: &OfferProgress) -> Verdict<'a> {
+    /// Returns the verdict of an agent in the step, and what its counters have contributed.
+    pub fn verdict<'a>(
+        &self,
+        agent: &'a AgentFacts,
+        progress: &OfferProgress,
+    ) -> (Verdict<'a>, Option<DataVerdict<'a>>) {
+        let data = self.data_verdict(agent, progress);
+        if let Some(data) = data
+            && let Some(verdict) = self.verdict_by_data(agent, progress, data)
+        {
+            let is_counted = !matches!(verdict, Verdict::NotCounted);
+            return (verdict, is_counted.then_some(data));
+        }
         let verdict = self.verdict_if_served(agent, progress);
         let may_be_refused = agent.share.is_among(self.full_shares) && !self.has_reported_failure(agent);
-        if may_be_refused && matches!(verdict, Verdict::Failed(_)) { Verdict::MaybeRefused } else { verdict }
+        match verdict {
+            Verdict::Failed(_) if may_be_refused => (Verdict::MaybeRefused, None),
+            Verdict::Soaking(_) | Verdict::Succeeded => (verdict, data),
+            _ => (verdict, None),
+        }
+    }
+
+    /// Returns `None` unless the agent runs the update, and the step checks data.
+    fn data_verdict<'a>(&self, agent: &'a AgentFacts, progress: &OfferProgress) -> Option<DataVerdict<'a>> {
+        let revision = self.offered(agent)?;
+        if *progress != OfferProgress::Applied || agent.awaits_delivery() || agent.is_unknown() {
+            return None;
+        }
+        Some(self.data_check.as_ref()?.verdict(agent, unchanged_since(agent, revision)))
+    }
+
+    /// Returns `None` if the data changes nothing about the verdict.
+    fn verdict_by_data<'a>(
+        &self,
+        agent: &AgentFacts,
+        progress: &OfferProgress,
+        data: DataVerdict<'a>,
+    ) -> Option<Verdict<'a>> {
+        match data {
+            DataVerdict::Flowing | DataVerdict::NoEvidence | DataVerdict::NoCounters => return None,
+            DataVerdict::Lost(finding) if agent.is_connected() => {
+                return Some(Verdict::Failed(Failure::data_loss(finding)));
+            }
+            DataVerdict::Lost(_) | DataVerdict::Held(..) | DataVerdict::Measuring(_) => {}
+        }
+        let is_held = matches!(data, DataVerdict::Held(..));
+        match self.verdict_if_served(agent, progress) {
+            // It has left before anybody knew what became of its data.
+            Verdict::Succeeded if !agent.is_connected() => Some(Verdict::NotCounted),
+            Verdict::Succeeded if self.is_new(agent) && !is_held => Some(Verdict::NotCounted),
+            Verdict::Succeeded => Some(Verdict::AwaitsData),
+            Verdict::Soaking(_) if is_held => Some(Verdict::AwaitsData),
+            _ => None,
+        }
     }
 
     fn has_reported_failure(&self, agent: &AgentFacts) -> bool {

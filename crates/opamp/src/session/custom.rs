@@ -26,11 +26,11 @@ pub enum CustomMessageError {
 impl Session {
     /// Sets the server's custom capabilities for the agent, until it disconnects (CUS-01). Returns whether they have
     /// changed. [`Self::push`] or the next reply then contains them.
-    pub fn set_custom_capabilities<'a>(&mut self, names: impl Iterator<Item = &'a String> + Clone) -> bool {
+    pub fn set_custom_capabilities<'a>(&mut self, names: impl Iterator<Item = &'a str> + Clone) -> bool {
         let previous = self.queue.iter().flat_map(|queue| &queue.custom_capabilities).flat_map(|(names, _)| names);
-        let is_changed = self.channel().is_some() && previous.ne(names.clone());
+        let is_changed = self.channel().is_some() && previous.map(String::as_str).ne(names.clone());
         if is_changed {
-            self.queue.get_or_insert_default().custom_capabilities = Some((names.cloned().collect(), false));
+            self.queue.get_or_insert_default().custom_capabilities = Some((names.map(String::from).collect(), false));
         }
         is_changed
     }

@@ -4,8 +4,7 @@ use super::*;
 use crate::{messages::CustomMessage, session::custom::CustomMessageError};
 
 fn support(harness: &mut SessionHarness, names: &[&str]) {
-    let names: Vec<String> = names.iter().map(|name| (*name).into()).collect();
-    harness.session.set_custom_capabilities(names.iter());
+    harness.session.set_custom_capabilities(names.iter().copied());
 }
 
 /// Returns a session in which both sides support the capabilities `a` and `b`.

@@ -72,7 +72,7 @@ fn session_takes_at_most_560_bytes_and_allocates_only_for_the_offers_that_it_get
 #[test]
 fn disconnect_frees_the_queue_of_the_connection() {
     let mut session = SessionHarness::known(socket(1)).session;
-    assert!(session.set_custom_capabilities(["com.example".to_owned()].iter()));
+    assert!(session.set_custom_capabilities(["com.example"].into_iter()));
     let _ = session.disconnect(Now { instant: Instant::now(), wall: Timestamp::UNIX_EPOCH });
     assert!(session.queue.is_none());
 }

@@ -1,0 +1,150 @@
+//! Follows the reports of one agent at its replica.
+
+use std::sync::Arc;
+
+use jiff::{SignedDuration, Timestamp};
+use opamp::data_flow::{Period, Report, Signal, SignalFlow};
+
+use super::{FlowFacts, Measurement, comparison::Comparison, condition::condition};
+use crate::{agent_facts::AgentFacts, rollout::progress::OfferProgress};
+
+/// The leader gets new numbers no more often, unless they change a result. An agent reports at least every 30 s.
+const NUMBERS_INTERVAL: SignedDuration = SignedDuration::from_secs(25);
+
+/// A younger run does not replace a longer one as the baseline.
+const MATURE_SECONDS: u32 = 60;
+
+/// What the replica keeps of the reports.
+#[derive(Clone, Debug, Default)]
+pub struct FlowTracker {
+    latest: Option<RevisionPeriod>,
+    /// The agent with the last good revision. Any other revision may have lost data, and so excuses nothing.
+    baseline: Option<RevisionPeriod>,
+    /// The attempt to which [`FlowFacts::arrivals_before`] belongs.
+    attempt: Option<i64>,
+}
+
+/// A period, and the short hash of the revision that the agent had applied.
+#[derive(Clone, Debug)]
+struct RevisionPeriod {
+    revision: Option<Arc<str>>,
+    period: Arc<Period>,
+}
+
+/// What the tracker needs to know about the agent's fleet.
+#[derive(Clone, Copy, Debug)]
+pub struct FleetState<'a> {
+    /// The short hash of the last good revision.
+    pub good_revision: Option<&'a str>,
+    /// The rollout epoch at the start of the last attempt.
+    pub attempt: i64,
+}
+
+impl FlowTracker {
+    /// Takes a report. Returns the next [`AgentFacts::flow`], unless the leader need not hear of it.
+    pub fn receive(
+        &mut self,
+        report: Report,
+        agent: &AgentFacts,
+        fleet: FleetState<'_>,
+        now: Timestamp,
+    ) -> Option<FlowFacts> {
+        let unreported = FlowFacts::default();
+        let previous = agent.flow.as_deref().unwrap_or(&unreported);
+        let applied = agent.revision.as_ref().filter(|_| agent.progress == OfferProgress::Applied);
+        let revision = applied.map(|revision| Arc::clone(&revision.hash));
+        self.follow_good_revision(fleet.good_revision);
+
+        let has_update = revision.is_some() && revision.as_deref() != fleet.good_revision;
+        let before = if has_update { self.period_before(report.before) } else { None };
+        let comparison = match &report.current {
+            Some(period) if has_update => Some(compare(period, before.as_deref(), agent, now)),
+            Some(_) | None => applied.map(|_| Comparison::default()),
+        };
+        let mut arrivals_before = previous.arrivals_before;
+        if self.attempt != Some(fleet.attempt)
+            && let Some(current) = &report.current
+        {
+            let earlier = self.baseline.as_ref().or(self.latest.as_ref()).map(|earlier| &*earlier.period);
+            arrivals_before = arrivals(before.as_deref().or(earlier).unwrap_or(current));
+            self.attempt = Some(fleet.attempt);
+        }
+        self.latest = report.current.clone().map(|period| RevisionPeriod { revision, period: Arc::new(period) });
+        self.follow_good_revision(fleet.good_revision);
+
+        let reason = condition(report.current.as_ref(), previous.reason).map(|(reason, _)| reason).or(previous.reason);
+        let next = FlowFacts { reported_at: Some(now), reason, period: report.current, comparison, arrivals_before };
+        is_news(&next, previous, agent, now).then_some(next)
+    }
+
+    /// Returns the memory of the periods in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        let [latest, baseline] = [&self.latest, &self.baseline].map(|kept| kept.as_ref().map(|kept| &kept.period));
+        let is_shared = latest.map(Arc::as_ptr) == baseline.map(Arc::as_ptr);
+        let distinct = if is_shared { [latest, None] } else { [latest, baseline] };
+        size_of::<Self>() + distinct.into_iter().flatten().map(|period| period.memory_bytes()).sum::<usize>()
+    }
+
+    /// Makes the latest period the baseline if its revision is good. It may have become so after the report.
+    fn follow_good_revision(&mut self, good: Option<&str>) {
+        let is_good = |kept: &RevisionPeriod| good.is_some() && kept.revision.as_deref() == good;
+        self.baseline.take_if(|baseline| !is_good(baseline));
+        let Some(latest) = self.latest.as_ref().filter(|latest| is_good(latest)) else { return };
+        let needed = self.baseline.as_ref().map_or(0, |baseline| baseline.period.age_seconds.min(MATURE_SECONDS));
+        if latest.period.age_seconds >= needed {
+            self.baseline = Some(latest.clone());
+        }
+    }
+
+    /// Chooses between the baseline, and the period that the agent has kept of its previous run. That one is all that
+    /// a replica has after its start, but it may be of an earlier bad edit.
+    fn period_before(&self, reported: Option<Period>) -> Option<Arc<Period>> {
+        match (&self.baseline, reported) {
+            // It ends with the run, and not with the last report.
+            (Some(baseline), Some(reported)) if reported.run == baseline.period.run => Some(Arc::new(reported)),
+            (Some(baseline), _) => Some(Arc::clone(&baseline.period)),
+            (None, reported) => reported.map(Arc::new),
+        }
+    }
+}
+
+fn compare(period: &Period, before: Option<&Period>, agent: &AgentFacts, now: Timestamp) -> Comparison {
+    let mut comparison = Comparison::of(period, before, now);
+    if let Measurement::Taken(last, earlier) = agent.measurement()
+        && last.run == period.run
+    {
+        comparison.continue_from(earlier);
+    }
+    comparison
+}
+
+fn arrivals(period: &Period) -> [u64; Signal::ALL.len()] {
+    Signal::ALL.map(|signal| period.per_minute(period.signal(signal).map_or(0, SignalFlow::arrived)))
+}
+
+fn is_news(next: &FlowFacts, previous: &FlowFacts, agent: &AgentFacts, now: Timestamp) -> bool {
+    // Another replica may have told the leader something else in between.
+    if agent.polls() {
+        return true;
+    }
+    let Some(told_at) = previous.reported_at else { return true };
+    let is_of_earlier_revision = agent.revision.as_ref().is_some_and(|revision| told_at < revision.since);
+    if is_of_earlier_revision || now.duration_since(told_at) >= NUMBERS_INTERVAL {
+        return true;
+    }
+    let has_same_results = next.reason == previous.reason
+        && next.comparison == previous.comparison
+        && next.arrivals_before == previous.arrivals_before;
+    !has_same_results || outline(next) != outline(previous)
+}
+
+/// Returns what other agents' verdicts depend on: each trouble, whether anything has passed, and the pauses.
+fn outline(facts: &FlowFacts) -> Vec<impl Eq> {
+    let mut outline = Vec::new();
+    for flow in facts.period.iter().flat_map(|period| &period.signals) {
+        outline.push((flow.trouble, flow.floor.is_some()));
+        outline.extend(flow.exporters.iter().map(|exporter| (exporter.trouble, exporter.has_sent)));
+    }
+    outline
+}

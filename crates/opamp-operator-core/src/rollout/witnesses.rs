@@ -1,0 +1,244 @@
+//! What the other agents of a rollout say about a [`Finding`]. Majorities and medians decide, so that among three or
+//! more agents, one that lies changes nothing.
+
+use std::{collections::HashMap, time::Duration};
+
+use jiff::{SignedDuration, Timestamp};
+use opamp::data_flow::{ExporterFlow, Floor, Period, Signal, SignalFlow, Trouble};
+
+use super::affected_agents::AffectedAgent;
+use crate::{
+    agent_facts::AgentFacts,
+    data_flow::{
+        Measurement,
+        comparison::{Finding, Share, Symptom},
+    },
+};
+
+/// A median of fewer agents is what one of them says.
+const QUORUM: usize = 3;
+
+/// The most agents of each revision that are asked about exporters. Each can name 48 of them.
+const SAMPLE_SIZE: usize = 1_000;
+
+/// How long an agent is expected to report again, after it has lost its connection or has got a new one.
+const SILENCE_PERIOD: SignedDuration = SignedDuration::from_secs(90);
+
+/// The reports of the affected agents, by topic.
+#[derive(Default)]
+pub(super) struct Witnesses<'a> {
+    /// Those that run the current revision.
+    peers: HashMap<Topic<'a>, Testimony>,
+    /// Those with the update whose exporter has worked with it. Its endpoint and its credentials are right.
+    proven: HashMap<Topic<'a>, Testimony>,
+    /// The peers whose reports are missing for the moment.
+    silent: usize,
+    traffic: [Traffic; Signal::ALL.len()],
+}
+
+#[derive(Clone, Copy, Eq, Hash, PartialEq)]
+enum Topic<'a> {
+    Receivers(Signal),
+    Exporter(Signal, &'a str),
+    AnyExporter(Signal),
+}
+
+/// What the agents with traffic say about one topic. Its lists are in ascending order.
+#[derive(Default)]
+struct Testimony {
+    troubled: usize,
+    /// For each agent: the seconds until it would notice an outage.
+    reaction_times: Vec<u32>,
+    shares: Vec<Share>,
+}
+
+/// How the arrivals of one signal have changed since the attempt began, in items per minute.
+#[derive(Default)]
+struct Traffic {
+    /// What the agents with the finding [`Symptom::LessArrives`] lack.
+    deficit: i128,
+    /// The change at each other agent, in ascending order.
+    changes: Vec<i128>,
+    /// The peers that had traffic, and those of them that get less than a third of it.
+    busy_peers: usize,
+    quiet_peers: usize,
+}
+
+/// What the witnesses say about a trouble.
+pub(super) enum Opinion {
+    /// Most of them have it too, or have had it a moment ago.
+    Shared,
+    /// Most do not. They need this long to notice an outage.
+    Alone(Duration),
+    /// The missing reports would decide.
+    Undecided,
+    NoWitness,
+}
+
+impl<'a> Witnesses<'a> {
+    /// Asks the affected agents. `update` is the short hash of the update revision.
+    pub fn of(affected: &'a [AffectedAgent], update: &str, now: Timestamp) -> Self {
+        let mut witnesses = Self::default();
+        let (mut peers, mut updated) = (0, 0);
+        for agent in affected.iter().map(|member| &*member.agent) {
+            let is_peer = agent.revision.as_ref().is_some_and(|revision| *revision.hash != *update);
+            if is_peer && is_silent(agent, now) {
+                witnesses.silent += 1;
+                continue;
+            }
+            let (true, Measurement::Taken(period, comparison)) = (agent.is_connected(), agent.measurement()) else {
+                continue;
+            };
+            witnesses.add_traffic(agent, period, &comparison.findings, update);
+            if is_peer && peers < SAMPLE_SIZE {
+                peers += 1;
+                witnesses.add_peer(period);
+            } else if !is_peer && updated < SAMPLE_SIZE && period.exporters().any(|exporter| exporter.has_sent) {
+                updated += 1;
+                witnesses.add_updated(period);
+            }
+        }
+        for testimony in witnesses.peers.values_mut().chain(witnesses.proven.values_mut()) {
+            testimony.reaction_times.sort_unstable();
+            testimony.shares.sort_unstable();
+        }
+        witnesses.traffic.iter_mut().for_each(|traffic| traffic.changes.sort_unstable());
+        witnesses
+    }
+
+    fn add_peer(&mut self, period: &'a Period) {
+        for flow in &period.signals {
+            if flow.arrived() > 0 {
+                self.peers.entry(Topic::Receivers(flow.signal)).or_default().add(flow.trouble, pause(flow));
+            }
+            add_exporters(&mut self.peers, flow, |exporter| exporter.finished() > 0 || exporter.trouble.is_some());
+        }
+    }
+
+    fn add_updated(&mut self, period: &'a Period) {
+        for flow in &period.signals {
+            add_exporters(&mut self.proven, flow, |exporter| exporter.has_sent);
+        }
+    }
+
+    fn add_traffic(&mut self, agent: &AgentFacts, period: &Period, findings: &[Finding], update: &str) {
+        let Some(facts) = &agent.flow else { return };
+        let is_peer = agent.revision.as_ref().is_some_and(|revision| *revision.hash != *update);
+        for (signal, traffic) in Signal::ALL.into_iter().zip(&mut self.traffic) {
+            let before = facts.arrivals_before[signal as usize];
+            let now = period.signal(signal).map_or(0, |flow| flow.per_minute);
+            let change = i128::from(now) - i128::from(before);
+            if findings.iter().any(|finding| finding.symptom == Symptom::LessArrives && finding.signal == signal) {
+                traffic.deficit -= change;
+                continue;
+            }
+            traffic.changes.push(change);
+            traffic.busy_peers += usize::from(is_peer && before > 0);
+            traffic.quiet_peers += usize::from(is_peer && now < before / 3);
+        }
+    }
+
+    /// Returns whether others have the trouble of a finding.
+    pub fn on_trouble(&self, finding: &Finding) -> Opinion {
+        let peers = testimony(&self.peers, finding);
+        let mut asked: Vec<_> = peers.into_iter().collect();
+        // In the last steps, few peers are left.
+        if peers.is_none_or(|peers| peers.agents() < QUORUM) {
+            asked.extend(self.proven.get(&topic(finding)));
+        }
+        let agents: usize = asked.iter().map(|testimony| testimony.agents()).sum();
+        let troubled: usize = asked.iter().map(|testimony| testimony.troubled).sum();
+        if 2 * troubled > agents {
+            return Opinion::Shared;
+        }
+        if 2 * (troubled + self.silent) > agents + self.silent {
+            return Opinion::Undecided;
+        }
+        let reaction_time = asked.iter().filter_map(|testimony| median(&testimony.reaction_times)).max();
+        reaction_time.map_or(Opinion::NoWitness, |seconds| Opinion::Alone(Duration::from_secs(seconds.into())))
+    }
+
+    /// Returns the median share at the exporter of a finding, if enough peers have that exporter.
+    pub fn share(&self, finding: &Finding) -> Option<Share> {
+        let shares = &self.peers.get(&topic(finding))?.shares;
+        if shares.len() < QUORUM { None } else { median(shares) }
+    }
+
+    /// Returns whether the update is not why less of a signal arrives: the senders have moved to other agents, or send
+    /// less to all of them.
+    pub fn explain_fewer_arrivals(&self, signal: Signal) -> bool {
+        let traffic = &self.traffic[signal as usize];
+        if traffic.busy_peers >= QUORUM && 2 * traffic.quiet_peers > traffic.busy_peers {
+            return true;
+        }
+        // The largest gain and the largest loss count like the second largest.
+        let (lowest, highest) = match traffic.changes[..] {
+            [_, lowest, .., highest, _] => (lowest, highest),
+            [_, middle, _] => (middle, middle),
+            _ => (i128::MIN, i128::MAX),
+        };
+        let changes = traffic.changes.iter().map(|change| *change.clamp(&lowest, &highest));
+        let gains: i128 = changes.clone().filter(|change| *change > 0).sum();
+        let losses = gains - changes.sum::<i128>();
+        // In a large fleet, chance alone gains more than one agent can lack, but it loses as much.
+        gains >= 2 * losses && 3 * (gains - losses) >= traffic.deficit
+    }
+}
+
+impl Testimony {
+    fn add(&mut self, trouble: Option<Trouble>, reaction_time: u32) {
+        self.troubled += usize::from(trouble.is_some());
+        self.reaction_times.push(reaction_time);
+    }
+
+    fn agents(&self) -> usize {
+        self.reaction_times.len()
+    }
+}
+
+fn add_exporters<'a>(
+    topics: &mut HashMap<Topic<'a>, Testimony>,
+    flow: &'a SignalFlow,
+    can_testify: fn(&ExporterFlow) -> bool,
+) {
+    let exporters = flow.delivering_exporters().filter(|exporter| can_testify(exporter));
+    for exporter in exporters.clone() {
+        let testimony = topics.entry(Topic::Exporter(flow.signal, &exporter.name)).or_default();
+        testimony.add(exporter.trouble, pause(flow) + exporter.delay_seconds);
+        testimony.shares.extend(Share::at_least(exporter));
+    }
+    if let Some(delay) = exporters.clone().map(|exporter| exporter.delay_seconds).max() {
+        let trouble = exporters.clone().find_map(|exporter| exporter.trouble);
+        topics.entry(Topic::AnyExporter(flow.signal)).or_default().add(trouble, pause(flow) + delay);
+    }
+}
+
+/// If the update has given the exporter another name, any exporter of the signal stands in for it.
+fn testimony<'t>(topics: &'t HashMap<Topic<'t>, Testimony>, finding: &'t Finding) -> Option<&'t Testimony> {
+    let any_exporter = || finding.exporter.as_ref().and_then(|_| topics.get(&Topic::AnyExporter(finding.signal)));
+    topics.get(&topic(finding)).or_else(any_exporter)
+}
+
+fn topic(finding: &Finding) -> Topic<'_> {
+    match &finding.exporter {
+        Some(exporter) => Topic::Exporter(finding.signal, exporter),
+        None => Topic::Receivers(finding.signal),
+    }
+}
+
+/// Returns how many seconds may pass until the next items of a signal arrive.
+fn pause(flow: &SignalFlow) -> u32 {
+    flow.floor.map_or(Floor::LONGEST, |floor| floor.seconds)
+}
+
+fn is_silent(agent: &AgentFacts, now: Timestamp) -> bool {
+    if agent.is_unknown() || agent.is_reconnecting(SILENCE_PERIOD, now) {
+        return true;
+    }
+    let is_new = agent.session.is_some_and(|session| now.duration_since(session.since) < SILENCE_PERIOD);
+    agent.is_connected() && is_new && matches!(agent.measurement(), Measurement::Awaited)
+}
+
+fn median<T: Copy>(ascending: &[T]) -> Option<T> {
+    ascending.get(ascending.len().saturating_sub(1) / 2).copied()
+}
