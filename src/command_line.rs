@@ -11,6 +11,7 @@ use opamp_server::Cidr;
 
 use crate::{
     certificates::server_names::parse_server_name, custom_messages::sink_hosts::HostPattern, log_filter::LogFilter,
+    prometheus::query_url,
 };
 
 /// `AgentFleet` is to telemetry agents what `Deployment` is to pods.
@@ -134,6 +135,13 @@ pub struct RunArguments {
     /// Hosts that fleets may name as sinks of custom messages [default: none]
     #[arg(long, env = "OPAMP_OPERATOR_SINK_HOSTS", value_delimiter = ',', value_name = "A,B")]
     pub sink_hosts: Vec<HostPattern>,
+
+    /// Prometheus for the queries of rollouts. Each author of a fleet can ask it anything [default: none]
+    #[arg(long, env = "OPAMP_OPERATOR_PROMETHEUS_URL", value_name = "URL", value_parser = query_url)]
+    pub prometheus_url: Option<http::Uri>,
+    /// Secret in --namespace with headers for Prometheus, such as Authorization, and its CAs under ca.crt [default: none]
+    #[arg(long, env = "OPAMP_OPERATOR_PROMETHEUS_SECRET", value_name = "NAME", requires = "prometheus_url")]
+    pub prometheus_secret: Option<String>,
 
     /// The operator's own namespace, for Leases and unmatched agents [default: `POD_NAMESPACE`, then the kubeconfig's]
     #[arg(long, env = "OPAMP_OPERATOR_NAMESPACE", value_name = "NAME", value_parser = dns_label)]

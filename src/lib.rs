@@ -40,6 +40,7 @@ pub mod kubernetes;
 pub mod log_filter;
 mod log_limiter;
 pub mod probe;
+mod prometheus;
 pub mod replicas;
 pub mod run;
 mod ui;

@@ -20,9 +20,9 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
-    elseif ready.status == "Unknown" then
+    elseif ready.status == "Unknown" or ready.reason == "BackendDown" or ready.reason == "WaitingForMetrics" then
       return { status = "Progressing", message = ready.message }
-    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
+    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" or ready.reason == "DataChanged" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
       return { status = "Degraded", message = ready.message }
@@ -47,9 +47,9 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
-    elseif ready.status == "Unknown" then
+    elseif ready.status == "Unknown" or ready.reason == "BackendDown" or ready.reason == "WaitingForMetrics" then
       return { status = "Progressing", message = ready.message }
-    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
+    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" or ready.reason == "DataChanged" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
       return { status = "Degraded", message = ready.message }
@@ -74,9 +74,9 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
-    elseif ready.status == "Unknown" then
+    elseif ready.status == "Unknown" or ready.reason == "BackendDown" or ready.reason == "WaitingForMetrics" then
       return { status = "Progressing", message = ready.message }
-    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
+    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" or ready.reason == "DataChanged" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
       return { status = "Degraded", message = ready.message }
@@ -101,9 +101,9 @@ data:
       return { status = "Progressing", message = conditions.Reconciling.message }
     elseif ready.status == "True" then
       return { status = "Healthy", message = ready.message }
-    elseif ready.status == "Unknown" then
+    elseif ready.status == "Unknown" or ready.reason == "BackendDown" or ready.reason == "WaitingForMetrics" then
       return { status = "Progressing", message = ready.message }
-    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" then
+    elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" or ready.reason == "DataChanged" then
       return { status = "Suspended", message = ready.message }
     elseif ready.status == "False" then
       return { status = "Degraded", message = ready.message }

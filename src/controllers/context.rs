@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
-    agent_fleet::{members::Members, trials::Trials},
+    agent_fleet::{members::Members, queries::Queries, trials::Trials},
     certificate_context::CertificateContext,
     inputs::{InputSnapshot, sources::Sources, watches::InputWatches},
     metrics::ControllerMetrics,
@@ -28,6 +28,7 @@ use crate::{
     effective_configs,
     fleet_cache::FleetCache,
     kubernetes::{ApiRequests, Scope, WatchClient, events::Publisher, leases::SharedLiveness},
+    prometheus::Prometheus,
 };
 
 /// What the controllers need from the rest of the process.
@@ -62,6 +63,8 @@ pub struct Context {
     pub certificates: CertificateContext,
     /// The Secrets in `enrollment.clientCAs` that are unusable, each with the reason.
     pub unusable_cas: watch::Receiver<BTreeMap<ObjectKey, String>>,
+    /// Answers the queries of fleets, if an admin has named one.
+    pub prometheus: Option<Arc<Prometheus>>,
     /// The metrics of the other controllers.
     pub metrics: ControllerMetrics,
 }
@@ -84,6 +87,7 @@ pub struct LeaderContext {
     /// For each fleet with a recent change: the members that it does not affect, and when they were last compared.
     pub unchanged_offers: Mutex<BTreeMap<ObjectKey, (Arc<UnchangedOffers>, Instant)>>,
     pub trials: Trials,
+    pub queries: Queries,
     pub leading_since: Timestamp,
 }
 
@@ -104,6 +108,7 @@ impl LeaderContext {
             unchanged_offers: Mutex::default(),
             comparisons: Mutex::default(),
             trials: Trials::default(),
+            queries: Queries::default(),
             leading_since: opamp_server::now().wall,
             scope: watches.scope.clone(),
             replica,

@@ -354,6 +354,7 @@ impl ServingParts {
                 crl_update_requested: watch::Sender::default(),
                 faults: watch::Sender::default(),
             },
+            prometheus: settings.prometheus().map(Arc::new),
             metrics: controller_metrics,
         }
     }

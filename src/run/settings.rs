@@ -3,7 +3,7 @@
 use std::{env, fs, time::Duration};
 
 use anyhow::{Context as _, anyhow, ensure};
-use kube::{Client, Config};
+use kube::{Api, Client, Config};
 use opamp_operator_api::{ObjectKey, secrets::SERVER_SECRET_NAME};
 use opamp_operator_core::{fleets::Policy, revisions::revision::SecretContent};
 use opamp_server::{CertificateHeader, Endpoint, ListenerTls, Proxies, ProxyProtocol, raise_descriptor_limit};
@@ -17,6 +17,7 @@ use crate::{
     command_line::{RunArguments, replica_name},
     controllers::namespace_check::forbidden_namespaces,
     kubernetes::{RateLimits, Scope, WatchClient, client_without_retry, leases::HolderIdentity},
+    prometheus::Prometheus,
 };
 
 /// The validated settings of the operator, and its connection to the API server.
@@ -104,6 +105,13 @@ impl OperatorSettings {
             unserved_namespace: (!self.arguments.serve_own_namespace).then(|| self.namespace.clone()),
             issuers: self.arguments.allowed_issuers.iter().cloned().collect(),
         }
+    }
+
+    /// Returns the client for the queries of fleets, if there is a Prometheus.
+    pub(super) fn prometheus(&self) -> Option<Prometheus> {
+        let secrets = Api::namespaced(self.client.clone(), &self.namespace);
+        let secret = self.arguments.prometheus_secret.clone().map(|name| (secrets, name));
+        Some(Prometheus::new(self.arguments.prometheus_url.clone()?, secret))
     }
 
     /// Returns the Secret with the certificate of the listener, or `None` if agents are served in plain text.

@@ -90,6 +90,7 @@ fn headline(field @ FleetField { status, rollout, .. }: &FleetField) -> (CellSta
         "RollingOut" => (CellState::Applying, format!("rolling out {update}, step {step}")),
         "DataChanged" => (CellState::Unhealthy, format!("less data with {update}: waits for continue, step {step}")),
         "BackendDown" => (CellState::Unhealthy, format!("{update} waits for a backend, step {step}")),
+        "WaitingForMetrics" => (CellState::Unknown, format!("{update} waits for Prometheus, step {step}")),
         "AwaitingContinue" => (CellState::Applying, format!("{update} waits for continue, step {step}")),
         "RolledBack" | "RolloutAborted" if status.current_revision.is_some() => {
             // Before the first step, the operator counts failed templates, but sends nothing.

@@ -123,6 +123,9 @@ impl<'a> FleetSummary<'a> {
             Some(FleetReason::DataChanged) => {
                 (FleetHealth::InProgress, format!("Correct the edit, or accept the change: {}", run("continue")))
             }
+            Some(FleetReason::WaitingForMetrics) => {
+                (FleetHealth::InProgress, format!("Correct the query or repair Prometheus, or: {}", run("continue")))
+            }
             Some(FleetReason::BackendDown) => {
                 (FleetHealth::InProgress, format!("Repair the backend, or: {}", run("continue")))
             }

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    data_check::{AcceptedLoss, DataCheckMode, DataFlowStatus},
+    data_check::{AcceptedLoss, DataCheckMode, DataFlowStatus, QueryStatus, RolloutQuery},
     duration,
     selector::AttributeSelector,
 };
@@ -81,6 +81,14 @@ pub struct RolloutStrategy {
     /// Default: `Enabled`.
     #[serde(default)]
     pub data_check: DataCheckMode,
+    /// Queries to the Prometheus that the operator's admin has set, at most 8.
+    /// A step passes only while all are within their bounds. Three answers in a
+    /// row outside of them fail the rollout. Without an answer, the fleet is
+    /// `Ready=False, WaitingForMetrics`. Default: none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8))]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["name".into()]))]
+    pub queries: Vec<RolloutQuery>,
 }
 
 impl Default for RolloutStrategy {
@@ -92,6 +100,7 @@ impl Default for RolloutStrategy {
             max_failures: default_max_failures(),
             failure_policy: FailurePolicy::default(),
             data_check: DataCheckMode::default(),
+            queries: Vec::new(),
         }
     }
 }
@@ -281,6 +290,11 @@ pub struct RolloutStatus {
     /// until one runs it, and if the attempt does not check data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_flow: Option<DataFlowStatus>,
+    /// The state of each of `spec.rollout.queries` in the step.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub queries: Vec<QueryStatus>,
     /// What the leader tells the other replicas, and the next leader. Do not
     /// depend on it; any version of the operator may change it.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -27,6 +27,7 @@ const HELD: &[FleetReason] = &[
     FleetReason::Frozen,
     FleetReason::Paused,
     FleetReason::WaitingForAgents,
+    FleetReason::WaitingForMetrics,
     FleetReason::WaitingForOtherFleets,
 ];
 /// The reasons for `Ready=False` that are part of a normal rollout, or that a user has asked for.

@@ -134,6 +134,7 @@ fn update(context: &LeaderContext, read_at: &mut Instant) -> Vec<ObjectKey> {
         Arc::clone(&previous)
     };
     context.members.store(Arc::clone(&members));
+    context.queries.retain(&fleets);
     context.comparisons.lock().retain(|fleet, _| !members.of(fleet).is_empty());
 
     let mut urgent = BTreeSet::new();

@@ -6,6 +6,7 @@
 mod enrollment_faults;
 mod history;
 pub(super) mod members;
+pub(super) mod queries;
 mod reconcile;
 mod rotation;
 pub(super) mod trials;

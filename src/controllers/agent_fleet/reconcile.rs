@@ -42,7 +42,9 @@ use tokio_stream::wrappers::WatchStream;
 
 use super::{
     enrollment_faults::{client_ca_fault, issuer_fault},
-    history, members, rotation,
+    history, members,
+    queries::has_queries,
+    rotation,
     trials::others_in_namespace,
 };
 use crate::{
@@ -66,6 +68,9 @@ const STORAGE_RETRY: Duration = Duration::from_secs(30);
 const COMPARISON_SLICE: Duration = Duration::from_millis(500);
 /// How long after the end of a rollout replicas may still assign the previous revision.
 const ASSIGNMENT_DELAY: Duration = Duration::from_secs(10);
+
+/// How often a fleet with queries looks for their answers, and begins the next round.
+const ANSWER_CHECK: Duration = Duration::from_millis(1_250);
 
 /// Planning for one member takes about as long as parsing this many bytes.
 const BYTES_PER_MEMBER: usize = 16;
@@ -137,6 +142,7 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         leading_since: context.leading_since,
         unchanged: unchanged.as_deref(),
         news: &all.news,
+        answers: &context.queries.follow(&fleet, affected.as_deref().unwrap_or_default(), replica.prometheus.as_ref()),
         without_object: lasting_lack(all.without_object(key), replica),
         enrollment: &enrollment_faults(&fleet, &revision, &offer, &context),
         policy: &replica.policy,
@@ -153,7 +159,8 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
         let until =
             |deadline: Timestamp| Duration::try_from(deadline.duration_since(all.news.until)).unwrap_or_default();
         let delay = deadline.map_or(RESYNC_INTERVAL, until);
-        return Ok(Action::requeue(delay.clamp(members::pause_for(members.len()), RESYNC_INTERVAL)));
+        let longest = if has_queries(&fleet) { ANSWER_CHECK } else { RESYNC_INTERVAL };
+        return Ok(Action::requeue(delay.clamp(members::pause_for(members.len()), longest)));
     }
     finish(&fleet, apply(&fleet, plan, &context).await, &context)
 }

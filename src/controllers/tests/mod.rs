@@ -138,6 +138,7 @@ fn context(client: Client, fleet_cache: Arc<FleetCache>) -> Context {
     let replicas = crate::kubernetes::leases::SharedLiveness::default();
     let budget = opamp::memory::MemoryBudget::unlimited();
     Context {
+        prometheus: None,
         client: client.clone(),
         publisher: Publisher::new(client.clone(), "replica-0"),
         watch_client: client.clone().into(),

@@ -716,6 +716,22 @@ spec:
                   first, then 1%, 10%, 50% and all. If agents fail, all return to the
                   current revision.
                 properties:
+                  dataCheck:
+                    description: |-
+                      Whether a step checks that collectors deliver their data as before. It
+                      needs agents that report their counters, as `opamp-supervisor` does.
+
+                      Possible values:
+                      - `Enabled`: an agent that loses data has failed. If much less data
+                        arrives or leaves, the fleet is `Ready=False, DataChanged` until a
+                        user continues.
+                      - `Disabled`: the counters do not affect rollouts.
+
+                      Default: `Enabled`.
+                    enum:
+                    - Enabled
+                    - Disabled
+                    type: string
                   failurePolicy:
                     description: |-
                       What happens if too many agents fail.
@@ -762,6 +778,71 @@ spec:
                       rule: >-
                         self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') && duration(self)
                         >= duration('10s')
+                  queries:
+                    description: |-
+                      Queries to the Prometheus that the operator's admin has set, at most 8.
+                      A step passes only while all are within their bounds. Three answers in a
+                      row outside of them fail the rollout. Without an answer, the fleet is
+                      `Ready=False, WaitingForMetrics`. Default: none.
+                    items:
+                      description: A question to Prometheus whose answer must stay within bounds.
+                      properties:
+                        delay:
+                          description: |-
+                            How long an agent must have run the update before the query includes
+                            it. Allow for two scrapes, and for the range in the query. The format is
+                            hours, minutes and seconds, such as `1h30m`; at least `10s`.
+                            Default: `1m`.
+                          maxLength: 32
+                          minLength: 2
+                          type: string
+                          x-kubernetes-validations:
+                          - message: "delay: must be at least 10s, in hours, minutes and seconds such as 1h30m"
+                            rule: >-
+                              self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$') && duration(self)
+                              >= duration('10s')
+                        max:
+                          description: "The highest value, in the same format. Default: no limit."
+                          maxLength: 32
+                          pattern: ^-?[0-9]+(\.[0-9]+)?$
+                          type: string
+                        min:
+                          description: |-
+                            The lowest value that each series of the answer may have, as a decimal
+                            number in quotes, such as `"0.5"`. Default: no limit.
+                          maxLength: 32
+                          pattern: ^-?[0-9]+(\.[0-9]+)?$
+                          type: string
+                        name:
+                          description: |-
+                            Names the query in the status: 1 to 63 lower case letters, digits and
+                            `-`.
+                          maxLength: 63
+                          minLength: 1
+                          pattern: ^[a-z0-9-]+$
+                          type: string
+                        query:
+                          description: |-
+                            An instant query in PromQL, of at most 4096 characters. The operator
+                            replaces `$updated` with a regular expression for the instance UIDs of
+                            the 100 agents that got the update last, and `$current` with one for 100
+                            that do not have it. `${updated:host.name}` and `${current:host.name}`
+                            stand for the values of that attribute instead.
+                          maxLength: 4096
+                          minLength: 1
+                          type: string
+                      required:
+                      - name
+                      - query
+                      type: object
+                      x-kubernetes-validations:
+                      - message: "queries: a query must have min, max or both"
+                        rule: has(self.min) || has(self.max)
+                    maxItems: 8
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
                   steps:
                     description: |-
                       The steps, from 1 to 16. The last one must have `agents: 100%`. A step
@@ -981,6 +1062,13 @@ spec:
                     type: integer
                   healthy:
                     description: Members that are connected and report that they are healthy.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  losingData:
+                    description: |-
+                      Connected members whose condition `DataFlowing` is False. Absent if
+                      there are none.
                     format: int64
                     minimum: 0
                     type: integer
@@ -1318,6 +1406,41 @@ spec:
                     maxItems: 22
                     type: array
                     x-kubernetes-list-type: atomic
+                  dataFlow:
+                    description: |-
+                      What the counters say about the agents that have the update. Absent
+                      until one runs it, and if the attempt does not check data.
+                    properties:
+                      message:
+                        description: "For `Changed` and `BackendDown`: what one of the agents has reported."
+                        maxLength: 2048
+                        type: string
+                      result:
+                        description: |-
+                          The result.
+
+                          Possible values:
+                          - `Measuring`: no agent has a result yet.
+                          - `Flowing`: agents deliver their data as before.
+                          - `Lost`: they do not; see `status.failures`.
+                          - `Changed`: much less data arrives or leaves, which may be intended.
+                          - `BackendDown`: data is lost, but not only with the update.
+                          - `Accepted`: a user has accepted one of these two with `continue`.
+                          - `NoTraffic`: nothing was checked, because no agent has sent data.
+                          - `NoCounters`: nothing was checked, because no agent reports counters.
+                        enum:
+                        - Flowing
+                        - Lost
+                        - Changed
+                        - BackendDown
+                        - Accepted
+                        - NoTraffic
+                        - NoCounters
+                        - Measuring
+                        type: string
+                    required:
+                    - result
+                    type: object
                   internal:
                     description: |-
                       What the leader tells the other replicas, and the next leader. Do not
@@ -1329,6 +1452,21 @@ spec:
                           Secrets do not start it again.
                         maxLength: 10
                         type: string
+                      acceptedLosses:
+                        description: |-
+                          What a user has accepted with `continue`, for the rest of the attempt:
+                          `FewerSpans`, `FewerMetricPoints`, `FewerLogRecords` or `Outage`.
+                        items:
+                          description: What a user can accept for the rest of an attempt.
+                          enum:
+                          - FewerSpans
+                          - FewerMetricPoints
+                          - FewerLogRecords
+                          - Outage
+                          type: string
+                        maxItems: 4
+                        type: array
+                        x-kubernetes-list-type: atomic
                       attemptEpoch:
                         description: |-
                           The `epoch` at the start of this attempt. It is 0 after the content has
@@ -1498,6 +1636,42 @@ spec:
                     - RolledBack
                     - Halted
                     type: string
+                  queries:
+                    description: The state of each of `spec.rollout.queries` in the step.
+                    items:
+                      description: The state of one query in the step.
+                      properties:
+                        message:
+                          description: For `Failed`, the value. For `NoData`, the cause.
+                          maxLength: 1024
+                          type: string
+                        name:
+                          description: The name of the query.
+                          maxLength: 63
+                          type: string
+                        result:
+                          description: |-
+                            The result.
+
+                            Possible values:
+                            - `Pending`: not all agents have run the update for `delay`, or a value
+                              outside of the bounds is not confirmed yet.
+                            - `Passed`: the last answer was within the bounds.
+                            - `Failed`: three answers in a row were not.
+                            - `NoData`: the answer is empty, or there is none.
+                          enum:
+                          - Passed
+                          - Failed
+                          - NoData
+                          - Pending
+                          type: string
+                      required:
+                      - name
+                      - result
+                      type: object
+                    maxItems: 8
+                    type: array
+                    x-kubernetes-list-type: atomic
                   startedAt:
                     description: When the attempt started.
                     format: date-time

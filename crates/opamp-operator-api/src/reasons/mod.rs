@@ -143,6 +143,9 @@ readiness_reasons! {
         /// An agent with the update cannot deliver its data, but nothing shows
         /// that the update is the cause: most other agents have the same problem.
         BackendDown is NotReady => "Repair the backend; the rollout then goes on by itself. To go on without it, continue with the command in the message.",
+        /// One of `spec.rollout.queries` has no answer, or an empty one. The
+        /// message has the cause.
+        WaitingForMetrics is NotReady => "Correct the query, or repair Prometheus; the rollout then goes on by itself. To pass the step without it, continue with the command in the message.",
         /// The update has failed, and all agents return to the current revision.
         RolledBack is Stalled => "Correct the configuration, or retry with the command in the message. `status.failures` names the agents.",
         /// The update has failed, and all agents keep the revision that they have.

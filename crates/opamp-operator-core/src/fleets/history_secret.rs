@@ -42,6 +42,7 @@ impl FleetHistory {
         if rollout.phase == RolloutPhase::Progressing {
             let RolloutCounts { given, succeeded, .. } = rollout.agents;
             rollout.data_flow = None;
+            rollout.queries.clear();
             let expected = if succeeded < given { given } else { 0 };
             rollout.agents =
                 RolloutCounts { affected: expected, given: expected, pending: expected, ..RolloutCounts::default() };

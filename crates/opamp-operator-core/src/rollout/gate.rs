@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use opamp::InstanceUid;
 use opamp_operator_api::{
     agent_fleet::{AgentFleet, RevisionOutcome},
+    data_check::QueryResult,
     reasons::FleetReason,
     rollout::{RolloutCounts, RolloutPace, RolloutStep},
 };
@@ -65,7 +66,7 @@ impl Step<'_> {
         if let Some(next) = self.next_step_by_command() {
             return Gate::PassByCommand(next);
         }
-        if results.counts.failed > results.tolerated {
+        if results.counts.failed > results.tolerated || self.has_query(QueryResult::Failed) {
             return Gate::Stop;
         }
         // Missing news neither passes a step nor fails it.
@@ -183,6 +184,12 @@ impl Step<'_> {
             let has_connected = self.affected.iter().any(|member| member.agent.is_connected());
             return Gate::Wait(if has_connected { FleetReason::RollingOut } else { FleetReason::WaitingForAgents });
         }
+        if self.has_query(QueryResult::NoData) {
+            return Gate::Wait(FleetReason::WaitingForMetrics);
+        }
+        if self.has_query(QueryResult::Pending) {
+            return Gate::Wait(FleetReason::RollingOut);
+        }
         // Only a user who asks for all agents at once gets here without a success.
         if results.counts.succeeded == 0 && self.would_be_proven_by_unaffected() {
             return Gate::Wait(FleetReason::Untried);
@@ -198,6 +205,10 @@ impl Step<'_> {
             return Gate::Wait(FleetReason::RollingOut);
         }
         self.next_step().map_or(Gate::Wait(FleetReason::WaitingForAgents), Gate::Pass)
+    }
+
+    fn has_query(&self, result: QueryResult) -> bool {
+        self.rollout.state.queries.iter().any(|query| query.result == result)
     }
 
     fn needed_proof(&self, results: &StepResults) -> Proof {

@@ -3,7 +3,7 @@
 use kube_core::ResourceExt as _;
 use opamp_operator_api::{
     agent_fleet::{AgentFailure, AgentFleet, AgentFleetStatus},
-    data_check::DataFlowResult,
+    data_check::{DataFlowResult, QueryResult, QueryStatus},
     freeze::FREEZE_ANNOTATION,
     reasons::FleetReason,
     rollout::{ROLLOUT_ANNOTATION, RolloutCounts, RolloutPhase, RolloutStatus, RolloutVerb},
@@ -45,6 +45,7 @@ pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatu
             story.rollout.step,
             story.command(RolloutVerb::Continue(story.rollout.step))
         ),
+        FleetReason::WaitingForMetrics => story.without_metrics(),
         // Without a count, the text stays the same while more agents fail.
         FleetReason::AgentsFailed => story.with_cause(|agent| format!("{} fails on {agent}", story.revision())),
         FleetReason::ConfigUnsupported => {
@@ -127,6 +128,9 @@ impl<'a> Story<'a> {
         for (agents, what) in parts.into_iter().filter(|(agents, _)| *agents > 0) {
             text = format!("{text}; {agents} {what}");
         }
+        if let Some(query) = self.query(QueryResult::Pending).filter(|_| pending == 0) {
+            text = format!("{text}; query {} has no result yet", query.name);
+        }
         text
     }
 
@@ -134,7 +138,22 @@ impl<'a> Story<'a> {
         self.rollout.data_flow.as_ref().map_or("", |data| &data.message)
     }
 
+    fn query(&self, result: QueryResult) -> Option<&QueryStatus> {
+        self.rollout.queries.iter().find(|query| query.result == result)
+    }
+
+    fn without_metrics(&self) -> String {
+        let cause =
+            self.query(QueryResult::NoData).map(|query| format!("query {} has no data: {}", query.name, query.message));
+        let step = self.rollout.step;
+        let command = self.command(RolloutVerb::Continue(step));
+        format!("{}; so {} waits in step {step}. To go on now: {command}", cause.unwrap_or_default(), self.revision())
+    }
+
     fn unchecked_data(&self) -> &'static str {
+        if self.query(QueryResult::Passed).is_some() {
+            return "";
+        }
         match self.rollout.data_flow.as_ref().map(|data| data.result) {
             Some(DataFlowResult::NoTraffic) => "; data was not checked, because no agent had traffic",
             Some(DataFlowResult::NoCounters) => "; data was not checked, because no agent reports counters",
@@ -199,6 +218,9 @@ impl<'a> Story<'a> {
         let step = self.rollout.step;
         if reason == FleetReason::RolloutAborted {
             return format!("a user has aborted {revision}");
+        }
+        if let Some(QueryStatus { name, message, .. }) = self.query(QueryResult::Failed) {
+            return format!("query {name} has failed: {message}; {given} of {affected} agents got {revision}");
         }
         if failed == 0 {
             return format!("{revision} reached no connected agent in step {step}");

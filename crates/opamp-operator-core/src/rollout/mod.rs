@@ -8,6 +8,7 @@
 //! | What has the agent done with its offers? | [`progress`], [`offer_kinds`] |
 //! | Has the update succeeded or failed on this agent? | [`verdict`]; [`results`] adds them up |
 //! | Does it lose data there, and is it to blame? | [`data_check`], [`witnesses`]; [`data_results`] adds them up |
+//! | What does Prometheus say? | [`queries`] |
 //! | Does the step pass, wait or stop? | [`gate`] |
 //! | Who is in the next step, and in its next wave? | [`steps`]; [`preview`] lists all steps in advance |
 //! | Must the fleet wait for others with the same edit? | [`shared_edit`] |
@@ -35,6 +36,7 @@ pub mod order;
 pub mod planner;
 pub mod preview;
 pub mod progress;
+pub mod queries;
 pub mod readiness;
 pub mod requests;
 mod results;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use opamp_operator_api::{
     agent_fleet::{AgentFailure, AgentFleet, AgentFleetStatus, RevisionOutcome},
+    data_check::QueryStatus,
     reasons::FleetReason,
     rollout::{RolloutPace, RolloutPhase, RolloutVerb},
 };
@@ -15,6 +16,7 @@ use super::{
     gate::{Gate, Step},
     history::{self, Origin},
     order::Threshold,
+    queries::{Answer, queries_of, query_status, settled_since},
     readiness::{Standing, ready_reason},
     requests::{Edit, due_command, due_edit, has_new_content},
     results::StepResults,
@@ -56,6 +58,8 @@ pub struct RolloutInputs<'a> {
     pub unchanged: Option<&'a UnchangedOffers>,
     /// How recent and how complete the facts of the members are.
     pub news: &'a News,
+    /// The last answers to the fleet's queries.
+    pub answers: &'a [Answer],
     /// Whether the current revision can no longer be loaded, because a user has deleted its Secret.
     pub is_current_lost: bool,
     /// When this replica became the leader.
@@ -78,6 +82,7 @@ impl<'a> RolloutInputs<'a> {
             affected: None,
             unchanged: None,
             news,
+            answers: &[],
             is_current_lost: false,
             leading_since,
         }
@@ -362,11 +367,22 @@ impl Planner<'_> {
         state.data_flow =
             results.data.status(results.counts.failed, results.tolerated, &state.internal.accepted_losses);
         self.rollout.status.failures.clone_from(&results.failures);
+        self.rollout.state.queries = self.query_statuses(affected);
         self.deadline = results.deadline;
         if results.unknown == 0 && self.inputs.news.coverage == Coverage::Complete {
             self.rollout.record_leader(self.inputs.leading_since);
         }
         results
+    }
+
+    fn query_statuses(&self, affected: &[AffectedAgent]) -> Vec<QueryStatus> {
+        let Rollout { status, state, .. } = &self.rollout;
+        let queries = queries_of(self.fleet, state);
+        if queries.is_empty() {
+            return Vec::new();
+        }
+        let since = settled_since(affected, status, state).unwrap_or(self.now);
+        queries.iter().map(|query| query_status(query, self.inputs.answers, state, since, self.now)).collect()
     }
 
     /// Counts the members against the planned status, and chooses the reason of `Ready`.

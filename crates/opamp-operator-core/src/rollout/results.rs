@@ -258,7 +258,9 @@ fn timeout(step: &Step<'_>, order: &AgentOrder, criteria: &StepCriteria<'_>) -> 
             start = start.max(download.at);
         }
     }
-    Some(after(start, (criteria.soak + longest + criteria.progress_deadline) * 2))
+    let delays = step.fleet.spec.rollout.queries.iter().filter_map(|query| duration::parse(&query.delay));
+    let soak = delays.fold(criteria.soak, Duration::max);
+    Some(after(start, (soak + longest + criteria.progress_deadline) * 2))
 }
 
 /// Returns how long it may take to learn whether an agent that looks connected is alive.

@@ -16,7 +16,7 @@ elseif conditions.Reconciling.status == "True" then
   return { status = "Progressing", message = conditions.Reconciling.message }
 elseif ready.status == "True" then
   return { status = "Healthy", message = ready.message }
-elseif ready.status == "Unknown" or ready.reason == "BackendDown" then
+elseif ready.status == "Unknown" or ready.reason == "BackendDown" or ready.reason == "WaitingForMetrics" then
   return { status = "Progressing", message = ready.message }
 elseif ready.reason == "Paused" or ready.reason == "Frozen" or ready.reason == "AwaitingContinue" or ready.reason == "DataChanged" then
   return { status = "Suspended", message = ready.message }

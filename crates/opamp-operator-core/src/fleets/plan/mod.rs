@@ -35,6 +35,7 @@ use crate::{
         history::short,
         message::{hold_message, message, waiting_secrets_message},
         planner::{RolloutInputs, RolloutPlan, advance},
+        queries::Answer,
         shared_edit::Hold,
     },
     status_update::{StatusUpdate, transition},
@@ -71,6 +72,8 @@ pub struct ObservedFleetState<'a> {
     pub unchanged: Option<&'a UnchangedOffers>,
     /// How recent and how complete the facts of the members are.
     pub news: &'a News,
+    /// The last answers to the fleet's queries.
+    pub answers: &'a [Answer],
     /// When this replica became the leader.
     pub leading_since: Timestamp,
     /// The number of members that will not get an object in the next moments.
@@ -139,6 +142,7 @@ pub fn plan(
         affected: observed.affected,
         unchanged: observed.unchanged,
         news: observed.news,
+        answers: observed.answers,
         is_current_lost: previous.current_revision.as_ref().is_some_and(|current| is_lost(fleet, current, observed)),
         leading_since: observed.leading_since,
     };

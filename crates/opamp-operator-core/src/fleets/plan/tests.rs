@@ -95,6 +95,7 @@ impl World {
         };
         let affected: Vec<_> = self.members.iter().map(affected).collect();
         let observed = ObservedFleetState {
+            answers: &[],
             inputs: result,
             commit: None,
             credentials: &self.credentials,

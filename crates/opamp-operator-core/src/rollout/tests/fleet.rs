@@ -30,6 +30,7 @@ use crate::{
         order::Bucket,
         planner::{RolloutInputs, RolloutPlan, advance},
         progress::{OfferProgress, RefusedOffer},
+        queries::Answer,
         shared_edit::Hold,
     },
 };
@@ -70,6 +71,7 @@ pub struct ScriptedFleet {
     /// How far the news lags behind.
     pub news_age: SignedDuration,
     pub other_fleets: usize,
+    pub answers: Vec<Answer>,
     pub resumed_at: Option<Timestamp>,
     pub full_shares: BTreeSet<u64>,
     pub coverage: Coverage,
@@ -100,6 +102,7 @@ impl ScriptedFleet {
             gets_packages_too: None,
             news_age: SignedDuration::ZERO,
             other_fleets: 0,
+            answers: Vec::new(),
             resumed_at: None,
             full_shares: BTreeSet::new(),
             coverage: Coverage::Complete,
@@ -230,7 +233,7 @@ impl ScriptedFleet {
         }
     }
 
-    pub fn plan(&self) -> RolloutPlan {
+    pub fn affected(&self) -> Vec<AffectedAgent> {
         let update = self.fleet.status.as_ref().and_then(|status| status.update_revision.as_deref());
         let affected = self.members.iter().enumerate().filter(|(number, _)| !self.unaffected.contains(number));
         let affected = affected.map(|(number, agent)| AffectedAgent {
@@ -240,6 +243,10 @@ impl ScriptedFleet {
             changed_kinds: if self.gets_packages_too == Some(number) { 2 } else { 1 },
             error: (number < self.failing_templates).then(|| "undefined value".into()),
         });
+        affected.collect()
+    }
+
+    pub fn plan(&self) -> RolloutPlan {
         let inputs = RolloutInputs {
             wanted: self.wanted,
             // What follows a `+` stands for the values of Secrets.
@@ -250,7 +257,7 @@ impl ScriptedFleet {
             hold: self.hold.as_ref(),
             other_fleets: if self.hold.is_some() { 5 } else { self.other_fleets },
             members: &self.members,
-            affected: Some(&affected.collect::<Vec<_>>()),
+            affected: Some(&self.affected()),
             unchanged: None,
             news: &News {
                 until: self.now - self.news_age,
@@ -259,6 +266,7 @@ impl ScriptedFleet {
                 resumed_at: self.resumed_at,
                 full_shares: self.full_shares.clone(),
             },
+            answers: &self.answers,
             is_current_lost: false,
             leading_since: self.leading_since,
         };
