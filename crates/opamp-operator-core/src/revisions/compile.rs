@@ -232,7 +232,10 @@ fn compile_files(
             continue;
         }
         let (files, values) = (inspection.files.iter().map(|it| it.file.clone()).collect(), inspection.values);
-        entries.push(RevisionEntry { name, selector, template: spec.template, format: spec.format, files, values });
+        let (template, format) = (spec.template, spec.format);
+        let mut compiled = RevisionEntry { name, selector, template, format, files, values, ..<_>::default() };
+        compiled.choose_dollar_signs();
+        entries.push(compiled);
         inspected.push((entry, inspection.files));
     }
     faults.extend(find_clashes(&specified).into_iter().map(|message| (FleetReason::FileNameClash, message)));

@@ -19,6 +19,7 @@ use super::{
     base64_text,
     connection_settings::{CredentialUse, RevisionConnectionSettings, RevisionHeader, SourceReference},
     packages::{RevisionPackage, artifact_for, has_new_packages},
+    template::dollar_signs::DollarSigns,
     yaml::Quoting,
 };
 
@@ -89,9 +90,22 @@ pub struct RevisionEntry {
     /// hashes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub values: BTreeMap<String, RevisionValue>,
+    /// What the templates print for a `$` in a value. It is a part of the revision, so that stored revisions keep their
+    /// bytes after an upgrade. Omitted if no value needs an escape, so that such revisions keep their hashes.
+    #[serde(default, skip_serializing_if = "DollarSigns::is_unchanged")]
+    pub dollar_signs: DollarSigns,
 }
 
 impl RevisionEntry {
+    /// Sets `dollar_signs` for the present values. Only a collector gives `$` a meaning.
+    pub fn choose_dollar_signs(&mut self) {
+        let has_dollar = self.values.values().any(|value| value.text.contains('$'));
+        self.dollar_signs = match self.format {
+            ConfigFormat::OpenTelemetryCollector if has_dollar => DollarSigns::Escaped,
+            ConfigFormat::OpenTelemetryCollector | ConfigFormat::Opaque => DollarSigns::Unchanged,
+        };
+    }
+
     /// Describes the first file or value that comes from a Secret, if any.
     #[must_use]
     pub fn describe_secret_source(&self) -> Option<String> {
@@ -357,7 +371,7 @@ mod tests {
                 template: TemplateMode::Disabled,
                 format: ConfigFormat::OpenTelemetryCollector,
                 files: vec![file("collector.yaml", b"a: 1")],
-                values: BTreeMap::new(),
+                ..RevisionEntry::default()
             }],
             ..Revision::default()
         }

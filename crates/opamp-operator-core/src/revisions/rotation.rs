@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::{
     references::{ResolvedReferences, SourceReference, lookup},
-    revision::{Revision, RevisionValue},
+    revision::{Revision, RevisionEntry, RevisionValue},
     validation::credentials::own_header_value,
 };
 use crate::fleets::LoadedRevision;
@@ -47,6 +47,7 @@ pub fn rotated(revision: &LoadedRevision, found: &ResolvedReferences) -> Revisio
             value.text = text;
         }
     }
+    rotated.entries.iter_mut().for_each(RevisionEntry::choose_dollar_signs);
     if let Some(settings) = &mut rotated.opamp {
         settings.copy_own_headers(|reference| own_header_value(reference, found));
     }
@@ -60,6 +61,7 @@ pub(super) fn content_hash(revision: &Revision) -> String {
     for value in values.filter(|value| value.secret.is_some()) {
         value.text.clear();
     }
+    content.entries.iter_mut().for_each(RevisionEntry::choose_dollar_signs);
     if let Some(settings) = &mut content.opamp {
         settings.copy_own_headers(|_| Some(String::new()));
     }

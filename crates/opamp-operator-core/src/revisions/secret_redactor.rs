@@ -339,6 +339,10 @@ impl SecretCandidates {
     /// Adds a secret as a whole and in parts, because agents may quote only a part of it.
     fn add_secret(&mut self, secret: &str) {
         insert(&mut self.secrets, secret, MIN_SECRET_BYTES);
+        // A collector that takes a part for a reference quotes what follows `${`.
+        for reference in secret.split("${").skip(1) {
+            insert(&mut self.secrets, reference.split('}').next().unwrap_or_default(), MIN_SECRET_BYTES);
+        }
         self.add_secrets_in(secret);
     }
 
@@ -407,15 +411,25 @@ impl SecretCandidates {
     }
 }
 
-/// Adds a text verbatim, JSON-escaped and URL-encoded, unless it is too short.
+/// Adds a text in all forms in which an agent may quote it, unless it is too short.
 fn insert(texts: &mut BTreeSet<String>, text: &str, shortest: usize) {
     let text = text.trim();
-    if text.len() >= shortest {
-        let quoted = Value::from(text).to_string();
-        texts.insert(quoted[1..quoted.len() - 1].to_owned());
-        texts.insert(form_urlencoded::byte_serialize(text.as_bytes()).collect());
-        texts.insert(text.to_owned());
+    if text.len() < shortest {
+        return;
     }
+    texts.insert(form_urlencoded::byte_serialize(text.as_bytes()).collect());
+    insert_plain_and_as_json(texts, text);
+    // A template escapes `$` for a collector, and a collector removes one escape from whatever it gets.
+    if text.contains('$') {
+        insert_plain_and_as_json(texts, &text.replace('$', "$$"));
+        insert_plain_and_as_json(texts, &text.replace("$$", "$"));
+    }
+}
+
+fn insert_plain_and_as_json(texts: &mut BTreeSet<String>, text: &str) {
+    let quoted = Value::from(text).to_string();
+    texts.insert(quoted[1..quoted.len() - 1].to_owned());
+    texts.insert(text.to_owned());
 }
 
 #[cfg(test)]
@@ -551,6 +565,9 @@ service:
             ("too short to be a secret", "edge1", "edge1", "edge1"),
             ("in quotes", "pass\"word\\", r#"invalid value "pass\"word\\""#, r#"invalid value "[redacted]""#),
             ("in a URL", "a+b/c=d&e", "https://host/?key=a%2Bb%2Fc%3Dd%26e", "https://host/?key=[redacted]"),
+            ("with escaped dollars", "a$b\"c${d}", r#"a: "a$$b\"c$${d}""#, r#"a: "[redacted]""#),
+            ("as a collector reads it", "ab$$cd12", "bad ab$cd12", "bad [redacted]"),
+            ("taken for a reference", "a${letmein}b", "no variable letmein", "no variable [redacted]"),
             ("like a map", "pa: ssword", "no pa: ssword", "no [redacted]"),
             ("a line of several", "one-line-1\ntwo-line-2", "at two-line-2", "at [redacted]"),
         ] {
@@ -569,6 +586,8 @@ service:
         for (filter, reported, expected) in [
             ("tojson", r#"a: "aB3$x\u0026Y7k""#, r#"a: "[redacted]""#),
             ("tojson", r#"invalid "a: \"aB3$x\\u0026Y7k\"""#, r#"invalid "a: \"[redacted]\"""#),
+            ("tojson", r#"a: "aB3$$x\u0026Y7k""#, r#"a: "[redacted]""#),
+            ("upper", "a: AB3$$X&Y7K", "a: [redacted]"),
             ("lower", "a: ab3$x&y7k", "a: [redacted]"),
             ("replace('$', '$$')", "a: aB3$$x&Y7k", "a: [redacted]"),
         ] {

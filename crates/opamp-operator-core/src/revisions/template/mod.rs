@@ -3,8 +3,11 @@
 //! A template is not a program: it has no loops, variables or calls, so rendering runs each instruction at most once.
 //! [`subset`] rejects everything else before the parser runs.
 
+pub mod dollar_signs;
 pub mod filtered_values;
+pub mod literal_braces;
 mod subset;
+mod tags;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,6 +22,7 @@ use minijinja::{
 };
 use opamp::{InstanceUid, reports::Attributes};
 
+use self::dollar_signs::{DollarSigns, with_escapes};
 use super::yaml::Quoting;
 
 /// Fuel for rendering a template once. One unit pays for one instruction, or for 64 bytes that an instruction reads or
@@ -32,8 +36,41 @@ const BYTES_PER_TOKEN: usize = 80;
 
 /// Error returned when a template does not compile or cannot be rendered. Contains the fault and, if known, its line.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("{0}")]
-pub struct TemplateError(String);
+pub struct TemplateError {
+    line: Option<usize>,
+    fault: String,
+    /// `None` if the engine has not raised the error.
+    kind: Option<ErrorKind>,
+}
+
+impl TemplateError {
+    /// Returns the line of the fault, starting at 1.
+    #[must_use]
+    pub fn line(&self) -> Option<usize> {
+        self.line
+    }
+
+    /// Returns the fault without its line.
+    #[must_use]
+    pub fn fault(&self) -> &str {
+        &self.fault
+    }
+
+    /// Returns whether the rendering has used up its fuel.
+    #[must_use]
+    pub fn is_out_of_fuel(&self) -> bool {
+        self.kind == Some(ErrorKind::OutOfFuel)
+    }
+}
+
+impl fmt::Display for TemplateError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.line {
+            Some(line) => write!(formatter, "line {line}: {}", self.fault),
+            None => formatter.write_str(&self.fault),
+        }
+    }
+}
 
 /// A compiled template.
 pub struct Template {
@@ -55,16 +92,38 @@ const NAME: &str = "file";
 impl Template {
     /// Compiles a template. `quoting` determines whether errors may quote the source, now and during rendering.
     pub fn compile(source: &str, quoting: Quoting) -> Result<Self, TemplateError> {
+        Self::compile_with(source, quoting, DollarSigns::Unchanged)
+    }
+
+    /// Like [`Self::compile`]. `dollar_signs` determines what the template prints for a `$` in its values.
+    pub fn compile_with(source: &str, quoting: Quoting, dollar_signs: DollarSigns) -> Result<Self, TemplateError> {
+        Self::build(source, quoting, dollar_signs).map_err(|error| error.with_advice_on_raw(source))
+    }
+
+    fn build(source: &str, quoting: Quoting, dollar_signs: DollarSigns) -> Result<Self, TemplateError> {
         let syntax = SyntaxConfig::builder().keep_trailing_newline(true).build();
         let syntax = syntax.map_err(|error| describe(&error, quoting))?;
         let tokens = subset::check(source, syntax.clone(), quoting)?;
+        let (source, tokens) = match dollar_signs {
+            DollarSigns::Unchanged => (source.to_owned(), tokens),
+            // An escape adds four instructions, and a value has at least two tokens with what follows it.
+            DollarSigns::Escaped => (with_escapes(source), 3 * tokens),
+        };
+        let memory_bytes = 2 * source.len() + BYTES_PER_TOKEN * tokens;
         let mut environment = Environment::new();
         environment.set_undefined_behavior(UndefinedBehavior::Strict);
         environment.set_auto_escape_callback(|_| AutoEscape::None);
         environment.set_fuel(Some(FUEL));
         environment.set_syntax(syntax);
-        environment.add_template_owned(NAME, source.to_owned()).map_err(|error| describe(&error, quoting))?;
-        Ok(Self { environment, quoting, memory_bytes: 2 * source.len() + BYTES_PER_TOKEN * tokens })
+        environment.add_template_owned(NAME, source).map_err(|error| describe(&error, quoting))?;
+        Ok(Self { environment, quoting, memory_bytes })
+    }
+
+    /// Lowers the fuel for each rendering.
+    #[must_use]
+    pub fn with_fuel(mut self, fuel: u64) -> Self {
+        self.environment.set_fuel(Some(fuel.min(FUEL)));
+        self
     }
 
     /// Returns the memory of the compiled template in bytes.
@@ -83,7 +142,8 @@ impl Template {
                 describe(&error, if is_of_source { self.quoting } else { self.quoting.max(quoting) })
             })?;
         if rendered.len() > MAX_RENDERED {
-            return Err(TemplateError(format!("it renders to {} bytes, the limit is {MAX_RENDERED}", rendered.len())));
+            let fault = format!("it renders to {} bytes, the limit is {MAX_RENDERED}", rendered.len());
+            return Err(TemplateError { line: None, fault, kind: None });
         }
         Ok(rendered)
     }
@@ -102,10 +162,14 @@ impl Template {
 /// the same key, the identifying attribute takes precedence.
 #[must_use]
 pub fn agent_value(uid: &InstanceUid, attributes: &Attributes) -> Value {
-    let merged: BTreeMap<String, String> =
-        attributes.non_identifying.to_map().into_iter().chain(attributes.identifying.to_map()).collect();
-    let uid = ("uid".into(), Value::from(uid.to_string()));
-    Value::from_object(Fields(BTreeMap::from([uid, ("attributes".into(), texts_value(merged))])))
+    agent_with(uid.to_string(), attributes.non_identifying.to_map().into_iter().chain(attributes.identifying.to_map()))
+}
+
+/// Returns the template variable `agent`. Of two attributes with the same key, the later one counts.
+#[must_use]
+pub fn agent_with(uid: String, attributes: impl IntoIterator<Item = (String, String)>) -> Value {
+    let fields = [("uid".into(), Value::from(uid)), ("attributes".into(), texts_value(attributes))];
+    Value::from_object(Fields(fields.into()))
 }
 
 /// Returns a template variable with these texts as its fields, such as `values`.
@@ -151,10 +215,7 @@ fn describe(error: &minijinja::Error, quoting: Quoting) -> TemplateError {
             format!("{}: {detail}", error.kind()).chars().take(MAX_FAULT_CHARS).collect()
         }
     };
-    TemplateError(match error.line().filter(|line| *line > 0) {
-        Some(line) => format!("line {line}: {fault}"),
-        None => fault,
-    })
+    TemplateError { line: error.line().filter(|line| *line > 0), fault, kind: Some(error.kind()) }
 }
 
 #[cfg(test)]
@@ -294,7 +355,7 @@ mod tests {
         let render = move || {
             let values = texts_value([("large".into(), "a\n".repeat(450_000))]);
             input_cost::TEMPLATE.check(source.len(), || {
-                let template = Template::compile(&source, Quoting::Allowed)?;
+                let template = Template::compile_with(&source, Quoting::Allowed, DollarSigns::Escaped)?;
                 assert!(template.value_names().len() <= source.len());
                 template.render(&agent(), &values, Quoting::Allowed)
             })

@@ -9,7 +9,7 @@ use minijinja::{
 };
 use opamp::text::truncate;
 
-use super::{TemplateError, describe};
+use super::{TemplateError, describe, literal_braces::line_of_comment_at};
 use crate::revisions::yaml::Quoting;
 
 /// `raw` is missing, because the lexer handles it.
@@ -41,11 +41,26 @@ const MAX_NAME_BYTES: usize = 40;
 /// Checks that a template uses only the subset, and is small enough for the parser. Returns the number of its tokens.
 pub(super) fn check(source: &str, syntax: SyntaxConfig, quoting: Quoting) -> Result<usize, TemplateError> {
     let mut reader = TokenReader::default();
+    // A tag or a comment without an end fails many lines later, so errors name the line of its beginning.
+    let mut line_of_open_tag = None;
+    let mut offset = 0;
     for token in tokenize(source, false, syntax) {
-        let (token, span) = token.map_err(|error| describe(&error, quoting))?;
-        let at_line =
-            |fault: Fault<'_>| TemplateError(format!("line {}: {}", span.start_line, fault.describe(quoting)));
-        reader.read(&token).map_err(at_line)?;
+        let (token, span) = token.map_err(|error| {
+            let error = describe(&error, quoting);
+            let line = line_of_open_tag.or_else(|| line_of_comment_at(source, offset)).or(error.line);
+            TemplateError { line, ..error }
+        })?;
+        let line = line_of_open_tag.unwrap_or_else(|| usize::from(span.start_line));
+        reader.read(&token).map_err(|fault| TemplateError {
+            line: Some(line),
+            fault: fault.describe(quoting),
+            kind: None,
+        })?;
+        line_of_open_tag = match token {
+            Token::TemplateData(_) | Token::VariableEnd | Token::BlockEnd => None,
+            _ => Some(line),
+        };
+        offset = span.end_offset as usize;
     }
     Ok(reader.tokens)
 }

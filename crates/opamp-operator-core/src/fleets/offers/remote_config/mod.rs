@@ -346,8 +346,9 @@ struct RenderedFiles {
 
 impl LoadedEntry {
     fn new(entry: RevisionEntry) -> Self {
-        let compile =
-            |file: &RevisionFile| Template::compile(&String::from_utf8_lossy(&file.body), quoting(file.origin));
+        let compile = |file: &RevisionFile| {
+            Template::compile_with(&String::from_utf8_lossy(&file.body), quoting(file.origin), entry.dollar_signs)
+        };
         let components_of = |file: &RevisionFile| {
             let config = yaml::read(&String::from_utf8_lossy(&file.body), Quoting::Forbidden).ok().flatten();
             RequiredComponent::all_in(&config.unwrap_or_default(), quoting(file.origin))
