@@ -1716,9 +1716,9 @@ spec:
                 x-kubernetes-list-type: atomic
               warnings:
                 description: |-
-                  Possible mistakes in the offered revision, at most 8: a pipeline uses a
-                  component that no file of the fleet defines. Members still get the
-                  revision, because a local file of the agent may define the component.
+                  Possible mistakes in the offered revision, at most 8, such as an unknown
+                  key or an undefined component in the configuration of a collector.
+                  Members still get the revision, because they may have local files.
                   A fleet also gets a warning if it accepts only ServiceAccounts and
                   issues no certificates.
                 items:

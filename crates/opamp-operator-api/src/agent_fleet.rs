@@ -310,9 +310,9 @@ pub struct AgentFleetStatus {
     #[schemars(length(max = 8), inner(length(max = 253)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub waiting_secrets: Vec<String>,
-    /// Possible mistakes in the offered revision, at most 8: a pipeline uses a
-    /// component that no file of the fleet defines. Members still get the
-    /// revision, because a local file of the agent may define the component.
+    /// Possible mistakes in the offered revision, at most 8, such as an unknown
+    /// key or an undefined component in the configuration of a collector.
+    /// Members still get the revision, because they may have local files.
     /// A fleet also gets a warning if it accepts only ServiceAccounts and
     /// issues no certificates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -18,7 +18,7 @@ use opamp_operator_core::{
     agent_facts::AgentFacts,
     agent_summary::AgentSummary,
     fleets::{FleetEntry, LoadedRevision},
-    revisions::validation::collector_config::RequiredComponent,
+    revisions::validation::collector_config::{MissingComponents, RequiredComponent},
 };
 
 use self::packages::PackagesDecision;
@@ -229,10 +229,10 @@ impl AssignedAgent<'_> {
             return Some(Obstacle { reason: AgentReason::Pending, message });
         }
         let names = record.available_components.as_ref()?.names.as_ref()?;
-        let missing = self.components.iter().find(|component| component.is_missing_from(names))?.describe();
+        let missing = MissingComponents::find(self.components, names)?;
         let build: Vec<_> =
             ["service.name", "service.version"].iter().filter_map(|key| self.attributes.get(key)).collect();
-        let message = format!("{missing} is not built into this collector ({})", build.join(" "));
+        let message = format!("{missing} {} not built into this collector ({})", missing.verb(), build.join(" "));
         Some(Obstacle { reason: AgentReason::ComponentMissing, message: self.fleet.redact(&message).into_owned() })
     }
 }

@@ -186,12 +186,13 @@ spec:
                   Possible values:
                   - `Opaque`: nothing; the bodies may contain any bytes.
                   - `OpenTelemetryCollector`: each body is YAML that a collector can read.
-                    A template is checked for each agent after rendering.
+                    A template is checked for each agent after rendering. It writes each
+                    `$` of a value as `$$`, so that the collector does not expand it.
 
-                  If a file is invalid, the RemoteConfig is `Ready=False, InvalidYaml`. If
-                  a pipeline uses a component that no file of the fleet defines, there is
-                  only a warning in `status.warnings`, because a local file of the agent
-                  may define it.
+                  If a file is invalid, the RemoteConfig is `Ready=False, InvalidYaml`.
+                  Mistakes in the sections and pipelines of a collector, and in the way
+                  that the files merge, cause only warnings in `status.warnings`, because
+                  the agent may have local files or another version of the collector.
                   Default: `Opaque`.
                 enum:
                 - Opaque
@@ -241,8 +242,9 @@ spec:
                     valueFrom:
                       description: |-
                         The key of a ConfigMap or Secret that contains the value, which must be
-                        UTF-8 text. Templates get it unchanged. The filter `trim` removes a line
-                        break at its end, and `tojson` writes any text as a quoted YAML string.
+                        UTF-8 text. The filter `trim` removes a line break at its end, and
+                        `tojson` writes any text as a quoted YAML string. With the format
+                        `OpenTelemetryCollector`, the operator escapes each `$` in it.
                         When the value changes, the fleet gets a new revision. If it does not
                         exist, the RemoteConfig is `Ready=False, ReferenceNotFound`.
                       properties:
@@ -433,9 +435,9 @@ spec:
                 type: integer
               warnings:
                 description: |-
-                  Possible mistakes in the files, at most 8: a pipeline uses a component
-                  that no file of a fleet in `fleets` defines. Agents still get the files,
-                  because a local file of the agent may define the component.
+                  Possible mistakes in the files, at most 8, as the fleets in `fleets`
+                  find them: an unknown key, an undefined component, or a list that
+                  replaces that of another file. Agents still get the files.
                 items:
                   maxLength: 2048
                   type: string

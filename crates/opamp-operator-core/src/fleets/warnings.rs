@@ -5,9 +5,10 @@ use opamp_operator_api::{
     enrollment::{Approval, Enrollment, EnrollmentMethod},
 };
 
-use crate::revisions::{
-    compile::Compiled, connection_settings::RevisionConnectionSettings, validation::collector_config::MAX_WARNINGS,
-};
+use crate::revisions::{compile::Compiled, connection_settings::RevisionConnectionSettings};
+
+/// Maximum number of warnings in the status. The schema has the same limit.
+const MAX_WARNINGS: usize = 8;
 
 const TOKEN_EXPIRES: &str = "agents have only ServiceAccount tokens, and the official supervisor cannot reconnect \
     after its first token expires; set certificate: {source: Issued} in the fleet's ConnectionSettings, and list \
@@ -29,7 +30,7 @@ enum Certificates {
 
 /// Returns `status.warnings` of a fleet with this revision.
 pub fn warnings(fleet: &AgentFleet, compiled: &Compiled) -> Vec<String> {
-    let of_files = compiled.warnings.iter().map(|it| format!("RemoteConfig {}, {}", it.remote_config, it.message));
+    let of_files = compiled.warnings.iter().map(ToString::to_string);
     let issues = compiled.without_files.opamp.as_ref().is_some_and(RevisionConnectionSettings::issues_certificates);
     let certificates = if issues { Certificates::Issued } else { Certificates::NotIssued };
     let of_enrollment = enrollment_warnings(&fleet.spec.enrollment, certificates).into_iter().map(String::from);

@@ -26,7 +26,10 @@ use crate::{
         compile::{Compiled, not_ready_message},
         references::SourceReference,
         revision::{Revision, RevisionHash},
-        validation::credentials::validate_use,
+        validation::{
+            collector_config::{Warning, find_lost_exporters},
+            credentials::validate_use,
+        },
     },
     rollout::{
         history::short,
@@ -42,6 +45,10 @@ pub struct FleetForecast<'a> {
     pub status: AgentFleetStatus,
     /// Why the fleet would not become ready.
     pub faults: Vec<String>,
+    /// The possible mistakes in the files after the change.
+    pub warnings: Vec<Warning>,
+    /// The pipelines that go away or lose an exporter.
+    pub losses: Vec<String>,
     /// Whether a pause or a freeze delays the rollout.
     pub is_delayed: bool,
     /// The old and the new content, if the fleet gets another update revision. It is not redacted.
@@ -79,9 +86,10 @@ pub fn forecast(change: &ClusterChange, now: Timestamp) -> Vec<(&FleetEdit, Flee
         let mut moving = agents.iter().filter(|it| (it.before == key) != (it.after == key)).peekable();
         let compiled = compiled.or_else(|| moving.peek().map(|_| CompiledEdit::default()))?;
         let members: Vec<_> = agents.iter().filter(|it| it.after == key).collect();
-        let CompiledEdit { wanted, faults, rotated, has_placeholders, assumed } = compiled;
+        let CompiledEdit { wanted, faults, warnings, rotated, has_placeholders, assumed } = compiled;
         let mut forecast = FleetForecast {
             faults,
+            warnings,
             rotated,
             has_placeholders,
             assumed,
@@ -108,6 +116,7 @@ struct CompiledEdit {
     /// The complete hash of the revision that the spec asks for.
     wanted: Option<String>,
     faults: Vec<String>,
+    warnings: Vec<Warning>,
     rotated: Vec<SourceReference>,
     has_placeholders: bool,
     assumed: Vec<String>,
@@ -142,6 +151,7 @@ fn compile_edit(
         Some(stored) if has_placeholders && Some(hash) == old_hash => stored,
         _ => hash.to_string(),
     };
+    let warnings = new.as_ref().map(|compiled| compiled.warnings.clone()).unwrap_or_default();
     let (mut wanted, mut faults) = match new {
         Ok(compiled) => (Some(real_hash(compiled.revision.hash())), credential_faults(&compiled, inputs)),
         Err(faults) => (None, faults.into_iter().map(|(_, message)| message).collect()),
@@ -151,7 +161,7 @@ fn compile_edit(
         wanted = kept.chain(wanted).find(|hash| short(hash) == pin);
         faults.extend(wanted.is_none().then(|| format!("spec.revision names {pin}, which the fleet does not keep")));
     }
-    Some(CompiledEdit { wanted, faults, rotated, has_placeholders, assumed })
+    Some(CompiledEdit { wanted, faults, warnings, rotated, has_placeholders, assumed })
 }
 
 /// Lets the objects in the cluster stand in for the revisions that the user may not read, because they are Secrets.
@@ -211,7 +221,9 @@ impl<'a> FleetForecast<'a> {
             || fleet.spec.rollout.paused && rollout.phase == RolloutPhase::Progressing;
         let update = self.status.update_revision.as_deref().filter(|it| Some(*it) != before.update_revision.as_deref());
         let (current, Some(update)) = (before.current_revision.as_deref(), update) else { return };
-        self.revisions = Some([known.content(current), known.content(Some(update))]);
+        let revisions = [known.content(current), known.content(Some(update))];
+        self.losses = find_lost_exporters(&revisions[0], &revisions[1], &fleet.spec.selector);
+        self.revisions = Some(revisions);
         let affected = known.compare(current, update).affected(members);
         self.steps = (!affected.is_empty()).then(|| preview(&fleet.spec.rollout, rollout, &affected, now));
         if self.steps.iter().flatten().any(|step| step.agents.is_empty()) {

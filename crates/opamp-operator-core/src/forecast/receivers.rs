@@ -8,7 +8,10 @@ use opamp_operator_api::agent::Agent;
 use super::members::Membership;
 use crate::{
     fleets::LoadedRevision,
-    revisions::revision::{Revision, SecretContent},
+    revisions::{
+        revision::{Revision, SecretContent},
+        validation::collector_config::MissingComponents,
+    },
     rollout::affected_agents::RevisionComparison,
 };
 
@@ -33,7 +36,7 @@ pub enum PredictedResult {
     Offered,
     /// The configuration needs components, but those of the agent are unknown, or change with its prerequisites.
     Unchecked,
-    /// The agent lacks this component.
+    /// The agent lacks these components.
     Lacks(String),
     /// The operator cannot create the offer, for this reason.
     Fails(String),
@@ -120,6 +123,6 @@ fn check_components(
     let Some(names) = names.filter(|names| !names.is_empty()) else {
         return if required.is_empty() { PredictedResult::Offered } else { PredictedResult::Unchecked };
     };
-    let missing = required.iter().find(|component| component.is_missing_from(names));
-    missing.map_or(PredictedResult::Offered, |component| PredictedResult::Lacks(component.describe()))
+    let missing = MissingComponents::find(&required, names);
+    missing.map_or(PredictedResult::Offered, |missing| PredictedResult::Lacks(missing.to_string()))
 }

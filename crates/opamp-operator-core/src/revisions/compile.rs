@@ -27,7 +27,7 @@ use super::{
     rotation::content_hash,
     secret_redactor::SecretRedactor,
     validation::{
-        collector_config::{Warning, find_undefined},
+        collector_config::{CheckResult, Warning, check_fleet},
         credentials::{own_header_value, validate},
         duplicate_files::find_clashes,
         packages::{compile_packages, package_references},
@@ -141,6 +141,8 @@ pub struct Compiled {
     pub secrets: Vec<String>,
     /// Possible mistakes in the inputs.
     pub warnings: Vec<Warning>,
+    /// The parts of the files that could not be checked for mistakes.
+    pub unchecked: Vec<Warning>,
 }
 
 impl fmt::Debug for Compiled {
@@ -158,7 +160,8 @@ impl Compiled {
     /// Makes an account pay for the result as long as it exists.
     pub fn paid_by(self, account: &MemoryAccount) -> Result<Self, OverBudget> {
         let secrets: usize = self.secrets.iter().map(|text| SecretRedactor::pattern_bytes(text)).sum();
-        let bytes = self.revision.size() + self.without_files.memory_bytes() + secrets;
+        let findings: usize = self.warnings.iter().chain(&self.unchecked).map(|it| it.message.len()).sum();
+        let bytes = self.revision.size() + self.without_files.memory_bytes() + secrets + findings;
         Ok(Self { revision: self.revision.paid_by(account.reserve(bytes)?), ..self })
     }
 }
@@ -178,7 +181,7 @@ pub fn compile(
     secrets: SecretContent,
 ) -> CompilationResult {
     let mut faults = Vec::new();
-    let (entries, warnings) = compile_files(fleet, named, references, &mut faults);
+    let entries = compile_files(fleet, named, references, &mut faults);
     let mut opamp = named_settings(fleet, named).map_err(|fault| faults.push(fault)).unwrap_or_default();
     if let Some(settings) = &mut opamp {
         // One invalid header must not block the edits of everything else.
@@ -196,7 +199,8 @@ pub fn compile(
     if let Some(fault) = check_secrets_need_tls(&revision, secrets) {
         return Err(vec![fault]);
     }
-    seal(revision, warnings)
+    let CheckResult { warnings, unchecked } = check_fleet(&revision, &fleet.selector);
+    Ok(Compiled { unchecked, ..seal(revision, warnings)? })
 }
 
 /// Checks the size of a revision, and prepares it for storage.
@@ -208,7 +212,7 @@ pub fn seal(revision: Revision, warnings: Vec<Warning>) -> CompilationResult {
     let secrets = texts_to_remember(&SecretRedactor::of(&revision));
     let content = content_hash(&revision);
     let without_files = Revision { entries: Vec::new(), ..revision };
-    Ok(Compiled { revision: packed, content, without_files, secrets, warnings })
+    Ok(Compiled { revision: packed, content, without_files, secrets, warnings, unchecked: Vec::new() })
 }
 
 fn compile_files(
@@ -216,8 +220,8 @@ fn compile_files(
     named: &NamedInputs,
     references: &ResolvedReferences,
     faults: &mut Vec<FleetFault>,
-) -> (Vec<RevisionEntry>, Vec<Warning>) {
-    let (mut entries, mut specified, mut inspected) = (Vec::new(), Vec::new(), Vec::new());
+) -> Vec<RevisionEntry> {
+    let (mut entries, mut specified) = (Vec::new(), Vec::new());
     for entry in &fleet.remote_configs {
         let (name, selector) = (entry.name.clone(), entry.selector.clone());
         let Some(RemoteConfig { spec, .. }) = named.remote_configs.get(&name).map(AsRef::as_ref) else {
@@ -231,19 +235,14 @@ fn compile_files(
             // Drop the files and values now, because they may exceed the size limit.
             continue;
         }
-        let (files, values) = (inspection.files.iter().map(|it| it.file.clone()).collect(), inspection.values);
-        let (template, format) = (spec.template, spec.format);
-        let mut compiled = RevisionEntry { name, selector, template, format, files, values, ..<_>::default() };
-        compiled.choose_dollar_signs();
-        entries.push(compiled);
-        inspected.push((entry, inspection.files));
+        entries.push(RevisionEntry { selector, ..inspection.into_entry(&name, spec) });
     }
     faults.extend(find_clashes(&specified).into_iter().map(|message| (FleetReason::FileNameClash, message)));
     if entries.len() > MAX_ENTRIES {
         let message = format!("the fleet references {} RemoteConfigs, the limit is {MAX_ENTRIES}", entries.len());
         faults.push((FleetReason::TooLarge, message));
     }
-    (entries, find_undefined(&inspected.iter().map(|(entry, files)| (*entry, &files[..])).collect::<Vec<_>>()))
+    entries
 }
 
 /// Returns the ConnectionSettings of a fleet, without the values that they refer to.
@@ -302,11 +301,15 @@ fn check_secrets_need_tls(revision: &Revision, secrets: SecretContent) -> Option
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use opamp::{InstanceUid, reports::Attributes};
     use opamp_operator_api::{agent_fleet::AgentFleet, reasons::RemoteConfigReason};
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::revisions::credentials::Credential;
+    use crate::{
+        fleets::LoadedRevision,
+        revisions::{credentials::Credential, rotation::rotated},
+    };
 
     /// The resources of a namespace that a fleet's revision depends on.
     struct Namespace {
@@ -394,7 +397,13 @@ mod tests {
     #[test]
     fn undefined_component_is_a_warning_on_its_remote_config() {
         let namespace = Namespace::with(&[
-            ("pipelines", collector("pipelines.yaml", "service: {pipelines: {logs: {exporters: [otlp]}}}")),
+            (
+                "pipelines",
+                collector(
+                    "pipelines.yaml",
+                    "service: {pipelines: {logs: {receivers: [nop], exporters: [otlp]}}}\nreceivers: {nop: }",
+                ),
+            ),
             ("backend", collector("backend.yaml", "exporters: {otlp: }")),
         ]);
         let warned = |entries| {
@@ -446,6 +455,38 @@ mod tests {
         assert_ne!(first.revision.hash(), second.revision.hash());
         namespace.secrets = SecretContent::Withheld;
         assert_eq!(faults(namespace.compile(json!([{"name": "base"}]))), ["fleet SecretsNeedTls"]);
+    }
+
+    #[test]
+    fn dollar_in_a_value_is_escaped_only_for_collectors_and_only_in_new_revisions() {
+        let value = json!({"name": "token", "valueFrom": {"secretKeyRef": {"name": "s", "key": "token"}}});
+        let files = json!([{"name": "a", "body": "a: {{ values.token }}"}]);
+        let compile = |format: &str, token: &'static str| {
+            let spec = json!({"template": "Jinja", "format": format, "files": files, "values": [value]});
+            let mut namespace = Namespace::with(&[("base", spec)]);
+            namespace.bodies.insert(SourceReference::secret("s", "token"), Ok(Credential::new(token.into(), None)));
+            let compiled = namespace.compile(json!([{"name": "base"}])).unwrap();
+            let fleet = AgentFleet::new("edge", serde_json::from_value(json!({"selector": {}})).unwrap());
+            let (_, revision) = Revision::from_secret(&compiled.revision.to_secret(&fleet)).unwrap();
+            (revision, compiled.content, namespace.bodies)
+        };
+        let load = |revision: &Revision| LoadedRevision::new(revision.hash(), revision.clone());
+        let offers = |revision: &Revision, text: &str| {
+            let uid = InstanceUid::from_wire(&[1; 16]).unwrap();
+            let offer = load(revision).offer(&uid, &Attributes::default(), SecretContent::Offered).unwrap().unwrap();
+            String::from_utf8_lossy(&offer.encoded).contains(text)
+        };
+        let (escaped, content, bodies) = compile("OpenTelemetryCollector", "b$c");
+        assert!(offers(&escaped, "a: b$$c"));
+        assert!(offers(&compile("Opaque", "b$c").0, "a: b$c"));
+
+        let stored_earlier = String::from_utf8(escaped.canonical()).unwrap().replace(r#","dollarSigns":"Escaped""#, "");
+        assert!(offers(&Revision::from_canonical(stored_earlier.as_bytes()).unwrap(), "a: b$c"));
+
+        let (plain, plain_content, _) = compile("OpenTelemetryCollector", "bc");
+        assert!(!String::from_utf8(plain.canonical()).unwrap().contains("dollarSigns"), "its hash stays");
+        assert_eq!(rotated(&load(&plain), &bodies), escaped);
+        assert_eq!(plain_content, content, "a rotation is no edit");
     }
 
     #[test]

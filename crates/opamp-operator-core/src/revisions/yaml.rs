@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_saphyr::Error as ParserError;
 
@@ -23,15 +24,46 @@ pub enum Quoting {
 
 /// Error returned when a document cannot be parsed. Contains the fault and, if known, its line and column.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("{0}")]
-pub struct YamlError(String);
+pub struct YamlError {
+    position: Option<(u64, u64)>,
+    fault: String,
+}
+
+impl YamlError {
+    /// Returns the line of the fault, starting at 1.
+    #[must_use]
+    pub fn line(&self) -> Option<usize> {
+        self.position.and_then(|(line, _)| line.try_into().ok())
+    }
+
+    /// Returns the fault without its position.
+    #[must_use]
+    pub fn fault(&self) -> &str {
+        &self.fault
+    }
+}
+
+impl fmt::Display for YamlError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.position {
+            Some((line, column)) => write!(formatter, "line {line}, column {column}: {}", self.fault),
+            None => formatter.write_str(&self.fault),
+        }
+    }
+}
 
 /// Parses one document with the rules of the collector's YAML library: `yes` and `on` are strings, `010` is octal,
 /// duplicate keys are an error, and merge keys are resolved. Limits the work for malicious documents. Returns `None` if
 /// the document is empty.
 pub fn read(text: &str, quoting: Quoting) -> Result<Option<Value>, YamlError> {
+    read_as(text, quoting)
+}
+
+/// Like [`read`], for another type of document.
+pub(super) fn read_as<T: DeserializeOwned>(text: &str, quoting: Quoting) -> Result<Option<T>, YamlError> {
     if text.len() > MAX_BYTES {
-        return Err(YamlError(format!("it has {} bytes, the limit is {MAX_BYTES}", text.len())));
+        let fault = format!("it has {} bytes, the limit is {MAX_BYTES}", text.len());
+        return Err(YamlError { position: None, fault });
     }
     // Aliases multiply what they refer to, so their limits follow from the size of the text.
     let alias_events = ALIAS_EVENTS + text.len() / 2;
@@ -93,10 +125,8 @@ fn describe(error: &ParserError, quoting: Quoting) -> YamlError {
             (None, Quoting::Forbidden) => "it is not valid YAML".into(),
         },
     };
-    YamlError(match error.location().filter(|location| location.line() > 0) {
-        Some(location) => format!("line {}, column {}: {fault}", location.line(), location.column()),
-        None => fault,
-    })
+    let location = error.location().filter(|location| location.line() > 0);
+    YamlError { position: location.map(|location| (location.line(), location.column())), fault }
 }
 
 /// Returns the parser's message on one line and with limited length, without the location.

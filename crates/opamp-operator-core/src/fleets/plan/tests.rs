@@ -331,7 +331,7 @@ fn revision_with_warnings_is_offered_and_status_lists_the_warnings() {
     let mut world = World::new();
     let mut result = offering("1");
     result.as_mut().expect("a revision").warnings =
-        vec![Warning { remote_config: "base".into(), message: "line 3 uses kafka".into() }];
+        vec![Warning { remote_config: "base".into(), message: "line 3 uses kafka".into(), ..Warning::default() }];
     world.reconcile(&result, NOON);
     assert_eq!(world.conditions(), ["Ready=True Untried"]);
     assert_eq!(world.status().warnings, ["RemoteConfig base, line 3 uses kafka"]);

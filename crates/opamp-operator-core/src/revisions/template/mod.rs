@@ -5,7 +5,9 @@
 
 pub mod dollar_signs;
 pub mod filtered_values;
+pub mod inputs;
 pub mod literal_braces;
+pub mod source_lines;
 mod subset;
 mod tags;
 

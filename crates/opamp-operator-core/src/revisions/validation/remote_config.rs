@@ -12,10 +12,9 @@ use opamp_operator_api::{
 };
 use serde_json::Value;
 
-use super::collector_config::{ComponentDefinitions, Components};
 use crate::revisions::{
     references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference, lookup},
-    revision::{ContentOrigin, RevisionFile, RevisionValue, quoting},
+    revision::{ContentOrigin, RevisionEntry, RevisionFile, RevisionValue, quoting},
     template::Template,
     yaml::{self, Quoting},
 };
@@ -27,19 +26,10 @@ type FileFault = (RemoteConfigReason, String);
 #[derive(Clone, Debug)]
 pub struct Inspection {
     /// The valid files, in the order of the spec.
-    pub files: Vec<InspectedFile>,
+    pub files: Vec<RevisionFile>,
     /// The values that could be resolved, by name.
     pub values: BTreeMap<String, RevisionValue>,
     findings: Vec<FileFault>,
-}
-
-/// A valid file of a RemoteConfig.
-#[derive(Clone, Debug)]
-pub struct InspectedFile {
-    /// The file as a revision contains it.
-    pub file: RevisionFile,
-    /// The collector components that it defines.
-    pub components: Components,
 }
 
 /// Resolves and validates all files and values of a `RemoteConfig`.
@@ -114,12 +104,28 @@ impl Inspection {
         };
         // Above the limit, the result is the same whatever the files contain, so they are not parsed.
         let is_too_large = self.bytes() + body.len() > MAX_BODIES_SIZE;
-        let components = if is_too_large { Components::None } else { check(spec, &body, quoting(origin))? };
+        if !is_too_large {
+            check(spec, &body, quoting(origin))?;
+        }
         let content_type = file.content_type.clone().unwrap_or_default();
         let role = file.role.clone().unwrap_or_default();
-        let file = RevisionFile { name: file.name.clone(), content_type, role, origin, body };
-        self.files.push(InspectedFile { file, components });
+        self.files.push(RevisionFile { name: file.name.clone(), content_type, role, origin, body });
         Ok(())
+    }
+
+    /// Returns the entry for a revision, without a selector. `spec` is what has been inspected.
+    #[must_use]
+    pub fn into_entry(self, name: &str, spec: &RemoteConfigSpec) -> RevisionEntry {
+        let mut entry = RevisionEntry {
+            name: name.into(),
+            template: spec.template,
+            format: spec.format,
+            files: self.files,
+            values: self.values,
+            ..RevisionEntry::default()
+        };
+        entry.choose_dollar_signs();
+        entry
     }
 
     /// Returns the reasons and messages of all faults: those of values first, then those of files in the order of the
@@ -142,7 +148,7 @@ impl Inspection {
         if !self.findings.is_empty() {
             return None;
         }
-        let mut files: Vec<&RevisionFile> = self.files.iter().map(|inspected| &inspected.file).collect();
+        let mut files: Vec<&RevisionFile> = self.files.iter().collect();
         files.sort_by(|a, b| a.name.cmp(&b.name));
         let files = files.into_iter().map(|file| ((&*file.name, &*file.content_type, &*file.body), &*file.role));
         let values = self.values.iter().map(|(name, value)| ((&**name, "value", value.text.as_bytes()), ""));
@@ -152,14 +158,14 @@ impl Inspection {
     /// Returns the total size of the resolved files and values in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let files = self.files.iter().map(|inspected| inspected.file.body.len());
+        let files = self.files.iter().map(|file| file.body.len());
         files.chain(self.values.values().map(|value| value.text.len())).sum()
     }
 
     /// Returns the resolved files for the status of the `RemoteConfig`.
     #[must_use]
     pub fn file_statuses(&self) -> Vec<ConfigFileStatus> {
-        let status = |InspectedFile { file, .. }: &InspectedFile| ConfigFileStatus {
+        let status = |file: &RevisionFile| ConfigFileStatus {
             name: file.name.clone(),
             size: i64::try_from(file.body.len()).unwrap_or(i64::MAX),
             hash: match file.origin {
@@ -171,31 +177,22 @@ impl Inspection {
     }
 }
 
-/// Validates the body of a file and returns the components that it defines, as far as they are known.
-fn check(spec: &RemoteConfigSpec, body: &[u8], quoting: Quoting) -> Result<Components, FileFault> {
+/// Validates the body of a file.
+fn check(spec: &RemoteConfigSpec, body: &[u8], quoting: Quoting) -> Result<(), FileFault> {
     let text = std::str::from_utf8(body)
         .map_err(|error| (RemoteConfigReason::NotText, format!("invalid UTF-8 at byte {}", error.valid_up_to())));
     match (spec.template, spec.format) {
-        (TemplateMode::Jinja, format) => {
-            let text = text?;
-            check_template(spec, text, quoting).map_err(|fault| (RemoteConfigReason::InvalidTemplate, fault))?;
-            Ok(match format {
-                ConfigFormat::OpenTelemetryCollector => Components::Template,
-                ConfigFormat::Opaque => Components::None,
-            })
+        (TemplateMode::Jinja, _) => {
+            check_template(spec, text?, quoting).map_err(|fault| (RemoteConfigReason::InvalidTemplate, fault))
         }
         (TemplateMode::Disabled, ConfigFormat::OpenTelemetryCollector) => match yaml::read(text?, quoting) {
-            Ok(None | Some(Value::Null)) => Ok(Components::None),
-            Ok(Some(config @ Value::Object(_))) => Ok(Components::Declared(ComponentDefinitions::of(&config))),
+            Ok(None | Some(Value::Null | Value::Object(_))) => Ok(()),
             Ok(Some(_)) => {
                 Err((RemoteConfigReason::InvalidYaml, "line 1: a collector configuration must be a map".into()))
             }
             Err(error) => Err((RemoteConfigReason::InvalidYaml, error.to_string())),
         },
-        (TemplateMode::Disabled, ConfigFormat::Opaque) => {
-            let config = text.ok().and_then(|text| yaml::read(text, Quoting::Forbidden).ok().flatten());
-            Ok(config.as_ref().map(ComponentDefinitions::of).map_or(Components::None, Components::Detected))
-        }
+        (TemplateMode::Disabled, ConfigFormat::Opaque) => Ok(()),
     }
 }
 
