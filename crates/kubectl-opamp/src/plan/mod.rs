@@ -21,7 +21,7 @@ use opamp_operator_core::forecast::{ClusterChange, forecast};
 use self::report::{PlanFormat, PlanReport};
 use crate::{
     cluster::{Cluster, ClusterArguments},
-    validate::{parse, read_all, validate},
+    validate::{parse, read_all, report::StrictArgument, validate},
 };
 
 #[derive(clap::Args)]
@@ -35,6 +35,8 @@ pub(crate) struct PlanArguments {
     /// List every agent whose offer changes.
     #[arg(long)]
     agents: bool,
+    #[command(flatten)]
+    strict: StrictArgument,
 }
 
 pub(crate) async fn run(arguments: &PlanArguments, cluster: &ClusterArguments) -> Result<ExitCode> {
@@ -47,6 +49,7 @@ pub(crate) async fn run(arguments: &PlanArguments, cluster: &ClusterArguments) -
             vec!["No cluster is configured. Only the files were checked; the effect on agents is unknown.".into()];
         PlanReport { validation, notes, fleets: None }
     };
+    report.validation.strictness = arguments.strict.strictness();
     if arguments.agents {
         report.fleets.iter_mut().flatten().for_each(|fleet| fleet.lines.append(&mut fleet.agents));
     }
@@ -71,6 +74,7 @@ async fn plan(files: &BTreeMap<String, String>, cluster: &Cluster<'_>) -> Result
     observe::agents(&mut change, cluster, &mut notes).await?;
     observe::revisions(&mut change, cluster).await?;
     let now = Timestamp::now();
-    let fleets = forecast(&change, now).iter().map(|(edit, result)| view::describe(edit, result, now)).collect();
+    let fleets =
+        forecast(&change, now).iter().map(|(edit, result)| view::describe(edit, result, &validation, now)).collect();
     Ok(PlanReport { validation, notes, fleets: Some(fleets) })
 }

@@ -51,7 +51,7 @@ impl StoredNamespace {
         for manifest in &mut encrypted {
             if let Some(source) = sources.iter().find(|(kind, name)| manifest.title() == format!("{kind} {name}")) {
                 let message = "it is encrypted; the plan assumes that it is unchanged";
-                manifest.add(DiagnosticLevel::Warning, manifest.line(""), message);
+                manifest.add(DiagnosticLevel::Notice, manifest.line(""), message);
                 self.unreadable.insert(source.clone());
             }
         }
@@ -63,7 +63,7 @@ impl StoredNamespace {
         for manifest in &mut merged[..in_files] {
             if self.unreadable.iter().any(|(kind, name)| manifest.title() == format!("{kind} {name}")) {
                 let message = "you may not get it, so the plan cannot tell whether a credential in it changes";
-                manifest.add(DiagnosticLevel::Warning, manifest.line(""), message);
+                manifest.add(DiagnosticLevel::Notice, manifest.line(""), message);
             }
         }
         inputs::check(&mut merged);

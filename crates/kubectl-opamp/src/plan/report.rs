@@ -2,7 +2,7 @@
 
 use crate::{
     terminal::{BOLD, Page, RED, YELLOW, count},
-    validate::report::{ReportFormat, ValidationReport},
+    validate::report::{ReportFormat, Strictness, ValidationReport},
 };
 
 #[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
@@ -15,11 +15,11 @@ pub(super) enum PlanFormat {
     Markdown,
 }
 
-/// The value is the exit code.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum PlanVerdict {
-    Works = 0,
-    Fails = 1,
+    Works,
+    Warns,
+    Fails,
 }
 
 /// The description of one fleet. No line begins with text from an agent, so none can be a command or end a code block.
@@ -41,11 +41,12 @@ pub(super) struct PlanReport {
 
 impl PlanReport {
     pub fn exit_code(&self) -> u8 {
-        self.fleets
-            .iter()
-            .flatten()
-            .map(|fleet| fleet.verdict as u8)
-            .fold((self.validation.errors() > 0).into(), u8::max)
+        let fails = |fleet: &FleetSection| match fleet.verdict {
+            PlanVerdict::Works => false,
+            PlanVerdict::Warns => self.validation.strictness == Strictness::WarningsFail,
+            PlanVerdict::Fails => true,
+        };
+        u8::from(self.validation.fails() || self.fleets.iter().flatten().any(fails))
     }
 
     pub fn render(&self, format: PlanFormat) -> Page {
@@ -56,7 +57,7 @@ impl PlanReport {
         self.notes.iter().for_each(|note| page.styled(YELLOW, note));
         for fleet in self.fleets.iter().flatten() {
             page.line("");
-            page.styled(if fleet.verdict == PlanVerdict::Works { BOLD } else { RED.bold() }, &fleet.title);
+            page.styled(if fleet.verdict == PlanVerdict::Fails { RED.bold() } else { BOLD }, &fleet.title);
             fleet.lines.iter().for_each(|line| page.line(format!("  {}", without_commands(line))));
         }
         if format == PlanFormat::Markdown {
@@ -71,7 +72,11 @@ impl PlanReport {
         let mut page = self.validation.render(ReportFormat::Github);
         self.notes.iter().for_each(|note| page.line(format!("::warning::{note}")));
         for fleet in self.fleets.iter().flatten() {
-            let level = if fleet.verdict == PlanVerdict::Works { "notice" } else { "error" };
+            let level = match fleet.verdict {
+                PlanVerdict::Works => "notice",
+                PlanVerdict::Warns => "warning",
+                PlanVerdict::Fails => "error",
+            };
             let lines = [&fleet.title].into_iter().chain(&fleet.lines);
             let lines: Vec<_> = lines.map(|line| without_commands(line).replace('%', "%25")).collect();
             page.line(format!("::{level} title=opamp plan::{}", lines.join("%0A  ")));
@@ -82,10 +87,15 @@ impl PlanReport {
 
     fn summary(&self) -> String {
         let Some(fleets) = &self.fleets else {
-            return format!("No plan: {}", if self.exit_code() == 0 { "no cluster" } else { "the files have errors" });
+            return format!(
+                "No plan: {}",
+                if self.validation.errors() == 0 { "no cluster" } else { "the files have errors" }
+            );
         };
         let failing = fleets.iter().filter(|it| it.verdict == PlanVerdict::Fails).count();
-        format!("Plan: {} affected, {failing} would fail", count(fleets.len(), "fleet"))
+        let fails_by_warnings = failing == 0 && self.validation.errors() == 0 && self.exit_code() > 0;
+        let remark = if fails_by_warnings { "; --strict refuses the warnings" } else { "" };
+        format!("Plan: {} affected, {failing} would fail{remark}", count(fleets.len(), "fleet"))
     }
 }
 

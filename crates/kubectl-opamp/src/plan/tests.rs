@@ -9,7 +9,7 @@ use opamp_operator_core::revisions::{references::SourceKind, revision::Revision}
 use serde_json::{Value, from_value, json};
 
 use super::{overlay::StoredNamespace, *};
-use crate::{PluginArguments, tests::assert_contains};
+use crate::{PluginArguments, tests::assert_contains, validate::report::Strictness};
 
 const TIME: &str = "2027-01-01T00:00:00Z";
 const OLD: &str = "exporters: {otlp: {endpoint: 'old:4317'}}";
@@ -90,7 +90,10 @@ impl ClusterInMemory {
         let stored = StoredNamespace { objects: self.objects.clone(), unreadable: self.unreadable.clone() };
         validation.diagnostics = stored.overlay("shops", namespaces.remove("shops").unwrap(), &mut change).unwrap();
         let now = TIME.parse().unwrap();
-        let fleets = forecast(&change, now).iter().map(|(edit, result)| view::describe(edit, result, now)).collect();
+        let fleets = forecast(&change, now)
+            .iter()
+            .map(|(edit, result)| view::describe(edit, result, &validation, now))
+            .collect();
         (change, PlanReport { validation, notes: Vec::new(), fleets: Some(fleets) })
     }
 
@@ -139,6 +142,41 @@ fn templates_and_selectors_decide_for_each_agent() {
     );
     let other_ring = with(fleet("edge"), "spec rollout steps", json!([{"selector": ring("1")}, {"agents": "100%"}]));
     cluster.expect(&[other_ring, in_ring], 1, &["first step matches no connected agent"]);
+}
+
+const PIPELINES: &str = "receivers: {otlp: }\nexporters: {otlp: , otlp/2: }\nservice:\n  pipelines:\n    \
+    logs: {receivers: [otlp], exporters: [otlp, otlp/2]}\n    traces: {receivers: [otlp], exporters: [otlp]}\n";
+
+#[test]
+fn lost_exporter_is_a_warning_that_fails_only_a_strict_plan() {
+    let cluster = ClusterInMemory::running(&[fleet("edge"), base(PIPELINES)]);
+    for (old, new, warning) in [
+        ("[otlp, otlp/2]", "[otlp]", Some("warning: the pipeline logs loses the exporter otlp/2")),
+        ("traces:", "metrics:", Some("warning: the pipeline traces goes away")),
+        ("exporters: [otlp]", "exporters: [otlp, otlp/2]", None),
+    ] {
+        let files = [base(&PIPELINES.replace(old, new))];
+        cluster.expect(&files, 0, warning.as_slice());
+        let mut report = cluster.change(&files).1;
+        report.validation.strictness = Strictness::WarningsFail;
+        assert_eq!(report.exit_code(), u8::from(warning.is_some()), "{new}");
+    }
+}
+
+#[test]
+fn shows_each_warning_once_also_for_a_remote_config_that_is_not_in_the_files() {
+    let other = |body| {
+        with(with(base(body), "metadata name", json!("other")), "spec files", json!([{"name": "b", "body": body}]))
+    };
+    let edge = with(fleet("edge"), "spec remoteConfigs", json!([{"name": "base"}, {"name": "other"}]));
+    let cluster =
+        ClusterInMemory::running(&[edge, base(&PIPELINES.replace(", otlp/2: ", "")), other("exporters: {otlp/2: }")]);
+    let text = cluster.change(&[other("exporter: {otlp/2: }")]).1.render(PlanFormat::Text).to_string();
+    assert_contains(
+        &text,
+        &["f:1: warning: RemoteConfig other: ", "  warning: RemoteConfig base, file \"a\": line 5: "],
+    );
+    assert_eq!(text.matches("warning: ").count(), 2, "{text}");
 }
 
 #[test]

@@ -19,6 +19,7 @@ use crate::{
     cluster::attributes,
     status::{FleetHealth, FleetSummary, pin_notice},
     terminal::{count, table},
+    validate::report::ValidationReport,
 };
 
 /// The number of agents that a line names.
@@ -28,7 +29,12 @@ const SHOWN_CAUSES: usize = 10;
 /// Maximum length of an attribute in bytes.
 const ATTRIBUTE_LIMIT: usize = 80;
 
-pub(super) fn describe(edit: &FleetEdit, forecast: &FleetForecast<'_>, now: Timestamp) -> FleetSection {
+pub(super) fn describe(
+    edit: &FleetEdit,
+    forecast: &FleetForecast<'_>,
+    validation: &ValidationReport,
+    now: Timestamp,
+) -> FleetSection {
     let current = edit.after.status.as_ref().and_then(|status| status.current_revision.as_deref());
     let absent = if edit.before.is_some() { "<none>" } else { "new fleet" };
     let current = current.unwrap_or(absent);
@@ -39,6 +45,8 @@ pub(super) fn describe(edit: &FleetEdit, forecast: &FleetForecast<'_>, now: Time
         title = format!("{title} → {}", if forecast.has_placeholders { "a new revision" } else { update });
     }
     let mut lines: Vec<_> = forecast.faults.iter().map(|fault| format!("error: {fault}")).collect();
+    let warnings = warnings(forecast, validation);
+    lines.extend(warnings.iter().map(|warning| format!("warning: {warning}")));
     lines.extend(state(edit, forecast, now));
     lines
         .extend(is_stopped.then(|| "the stopped rollout stays stopped until its content changes, or you retry".into()));
@@ -49,8 +57,26 @@ pub(super) fn describe(edit: &FleetEdit, forecast: &FleetForecast<'_>, now: Time
     lines.extend(steps(edit, forecast));
     lines.extend(failures(forecast));
     lines.extend(forecast.revisions.iter().flat_map(|revisions| differences(revisions, &forecast.receivers)));
-    let verdict = if forecast.fails() { PlanVerdict::Fails } else { PlanVerdict::Works };
+    let verdict = if forecast.fails() {
+        PlanVerdict::Fails
+    } else if warnings.is_empty() {
+        PlanVerdict::Works
+    } else {
+        PlanVerdict::Warns
+    };
     FleetSection { verdict, title, lines, agents: agent_table(edit, forecast) }
+}
+
+/// Returns the warnings that the validation has not shown. It shows only those of the RemoteConfigs in the files.
+fn warnings(forecast: &FleetForecast<'_>, validation: &ValidationReport) -> Vec<String> {
+    let mut warnings = forecast.losses.clone();
+    for warning in &forecast.warnings {
+        let message = format!("RemoteConfig {}: {}", warning.remote_config, warning.message);
+        if validation.diagnostics.iter().all(|diagnostic| diagnostic.message != message) {
+            warnings.push(warning.to_string());
+        }
+    }
+    warnings
 }
 
 fn state(edit: &FleetEdit, forecast: &FleetForecast<'_>, now: Timestamp) -> Vec<String> {

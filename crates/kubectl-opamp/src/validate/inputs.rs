@@ -1,25 +1,30 @@
 //! Runs the operator's checks on the objects of one namespace.
 //!
-//! Repositories rarely contain Secrets, so a missing Secret or ConfigMap is only a warning.
+//! Repositories rarely contain Secrets, so a missing Secret or ConfigMap is only a notice.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use kube::{Resource, ResourceExt as _};
-use opamp_operator_api::{agent_fleet::AgentFleet, freeze::Freeze, secrets::check_secret};
+use opamp_operator_api::{agent_fleet::AgentFleet, freeze::Freeze, remote_config::RemoteConfig, secrets::check_secret};
 use opamp_operator_core::revisions::{
     compile::{FleetInput, InputSource, NamedInputs, compile},
     credentials::Credential,
+    inspect,
     references::{ResolvedReferences, SourceKind, SourceReference, UnresolvedReference},
     revision::SecretContent,
+    validation::collector_config::{CheckResult, PLACEHOLDER, check_alone},
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{
     manifest::Manifest,
-    report::DiagnosticLevel::{Error, Warning},
+    report::DiagnosticLevel::{Error, Notice, Warning},
 };
 
 /// Checks the objects that fleets can name. Returns them, and the values that they refer to.
@@ -36,7 +41,9 @@ pub(crate) fn check(manifests: &mut [Manifest<'_>]) {
         invalid.iter().any(|title| message.strip_prefix(title).is_some_and(|rest| rest.starts_with([' ', ':'])))
     };
     let references = with_placeholders(&references);
-    for manifest in manifests {
+    let mut results = Vec::new();
+    let mut in_fleets = BTreeSet::new();
+    for manifest in &mut *manifests {
         let Some(fleet) = decode::<AgentFleet>(manifest) else { continue };
         if let Some(freeze @ Freeze::Invalid) = Freeze::of(&fleet, Timestamp::MAX) {
             manifest.reject("metadata.annotations", &freeze.to_string());
@@ -44,19 +51,40 @@ pub(crate) fn check(manifests: &mut [Manifest<'_>]) {
         let line = manifest.line("spec");
         match compile(&fleet.spec, &named, &references, None, SecretContent::Offered) {
             Ok(compiled) => {
-                for warning in compiled.warnings {
-                    manifest.add(
-                        Warning,
-                        line,
-                        &format!("RemoteConfig {}: {}", warning.remote_config, warning.message),
-                    );
-                }
+                results.push(CheckResult { warnings: compiled.warnings, unchecked: compiled.unchecked });
+                in_fleets.extend(fleet.spec.remote_configs.into_iter().map(|entry| entry.name));
             }
             Err(faults) => {
                 for (_, message) in faults.iter().filter(|(_, message)| !is_reported(message)) {
                     manifest.add(Error, line, message);
                 }
             }
+        }
+    }
+    let without_fleet = named.remote_configs.iter().filter(|(name, _)| !in_fleets.contains(*name));
+    results.extend(without_fleet.map(|(_, config)| check_without_fleet(config, &references)));
+    results.iter().for_each(|result| report_in_files(result, manifests));
+}
+
+fn check_without_fleet(config: &RemoteConfig, references: &ResolvedReferences) -> CheckResult {
+    let inspection = inspect(&config.spec, references);
+    if !inspection.findings().is_empty() {
+        return CheckResult::default();
+    }
+    check_alone(inspection.into_entry(&config.name_any(), &config.spec))
+}
+
+/// Reports each finding at its line in its RemoteConfig.
+fn report_in_files(result: &CheckResult, manifests: &mut [Manifest<'_>]) {
+    for (level, findings) in [(Warning, &result.warnings), (Notice, &result.unchecked)] {
+        for finding in findings {
+            let title = format!("RemoteConfig {}", finding.remote_config);
+            let Some(manifest) = manifests.iter_mut().rfind(|manifest| manifest.title() == title) else { continue };
+            let mut files = manifest.object["spec"]["files"].as_array().into_iter().flatten();
+            let index = files.position(|file| file["name"] == *finding.file).unwrap_or_default();
+            let line =
+                manifest.line_within(&format!("spec.files[{index}].body"), finding.line.unwrap_or_default() as u64);
+            manifest.add(level, line, &finding.message);
         }
     }
 }
@@ -78,7 +106,7 @@ impl InputSource for CheckedManifests<'_, '_> {
             let manifest = &mut manifests[index];
             for reference in missing(&found) {
                 manifest.add(
-                    Warning,
+                    Notice,
                     manifest.line("spec"),
                     &format!("{reference} is not in the files, and was not checked"),
                 );
@@ -129,9 +157,10 @@ fn missing(references: &ResolvedReferences) -> impl Iterator<Item = &SourceRefer
 }
 
 /// Gives missing objects a value that is both an empty YAML file and a valid header, so that the remaining checks run.
+/// The checks of a collector's configuration know that it stands for anything.
 pub(crate) fn with_placeholders(references: &ResolvedReferences) -> ResolvedReferences {
     let mut completed = references.clone();
-    completed.extend(missing(references).map(|it| (it.clone(), Ok(placeholder("#", it)))));
+    completed.extend(missing(references).map(|it| (it.clone(), Ok(placeholder(&format!("#{PLACEHOLDER}"), it)))));
     completed
 }
 

@@ -54,7 +54,11 @@ impl<'a> Manifest<'a> {
 
     pub fn add(&mut self, level: DiagnosticLevel, line: u64, message: &str) {
         let message = format!("{}: {message}", self.title());
-        self.diagnostics.push(Diagnostic { file: self.file.into(), line, level, message });
+        let diagnostic = Diagnostic { file: self.file.into(), line, level, message };
+        // Each fleet that uses a RemoteConfig finds the same mistakes in it.
+        if !self.diagnostics.contains(&diagnostic) {
+            self.diagnostics.push(diagnostic);
+        }
     }
 
     /// Adds an error about the field with a path such as `spec.files[0].name`.

@@ -18,7 +18,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use self::{
     manifest::Manifest,
-    report::{ReportFormat, ValidationReport},
+    report::{ReportFormat, StrictArgument, ValidationReport},
     schema::Schemas,
 };
 
@@ -30,12 +30,15 @@ pub(crate) struct ValidateArguments {
     /// The format of the report.
     #[arg(short, long, default_value = "text")]
     output: ReportFormat,
+    #[command(flatten)]
+    strict: StrictArgument,
 }
 
 pub(crate) fn run(arguments: &ValidateArguments, namespace: Option<&str>) -> Result<ExitCode> {
-    let report = validate(&read_all(&arguments.filename)?, namespace.unwrap_or("default"))?;
+    let mut report = validate(&read_all(&arguments.filename)?, namespace.unwrap_or("default"))?;
+    report.strictness = arguments.strict.strictness();
     report.render(arguments.output).print()?;
-    Ok(u8::from(report.errors() > 0).into())
+    Ok(u8::from(report.fails()).into())
 }
 
 /// Returns the text of each file by its name.

@@ -18,6 +18,8 @@ pub(crate) enum ReportFormat {
 pub(crate) enum DiagnosticLevel {
     Error,
     Warning,
+    /// Something was not checked. It never fails a run.
+    Notice,
 }
 
 impl DiagnosticLevel {
@@ -25,7 +27,30 @@ impl DiagnosticLevel {
         match self {
             Self::Error => "error",
             Self::Warning => "warning",
+            Self::Notice => "notice",
         }
+    }
+}
+
+/// Whether warnings fail a run.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum Strictness {
+    #[default]
+    WarningsPass,
+    WarningsFail,
+}
+
+/// The flag that `validate` and `plan` share.
+#[derive(clap::Args)]
+pub(crate) struct StrictArgument {
+    /// Exit with 1 also if there is a warning.
+    #[arg(long)]
+    strict: bool,
+}
+
+impl StrictArgument {
+    pub fn strictness(&self) -> Strictness {
+        if self.strict { Strictness::WarningsFail } else { Strictness::WarningsPass }
     }
 }
 
@@ -56,16 +81,33 @@ pub(crate) struct ValidationReport {
     /// The number of resources of `opamp.dev`.
     pub objects: usize,
     pub diagnostics: Vec<Diagnostic>,
+    pub strictness: Strictness,
 }
 
 impl ValidationReport {
     pub fn errors(&self) -> usize {
-        self.diagnostics.iter().filter(|diagnostic| diagnostic.level == DiagnosticLevel::Error).count()
+        self.count(DiagnosticLevel::Error)
+    }
+
+    fn count(&self, level: DiagnosticLevel) -> usize {
+        self.diagnostics.iter().filter(|diagnostic| diagnostic.level == level).count()
+    }
+
+    pub fn fails(&self) -> bool {
+        self.diagnostics.iter().any(|diagnostic| self.is_failure(diagnostic))
+    }
+
+    fn is_failure(&self, diagnostic: &Diagnostic) -> bool {
+        match diagnostic.level {
+            DiagnosticLevel::Error => true,
+            DiagnosticLevel::Warning => self.strictness == Strictness::WarningsFail,
+            DiagnosticLevel::Notice => false,
+        }
     }
 
     pub fn render(&self, format: ReportFormat) -> Page {
-        let (errors, warnings) =
-            (count(self.errors(), "error"), count(self.diagnostics.len() - self.errors(), "warning"));
+        let errors = count(self.errors(), "error");
+        let warnings = count(self.count(DiagnosticLevel::Warning), "warning");
         let summary = format!("{}: {errors}, {warnings}", count(self.objects, "resource"));
         match format {
             ReportFormat::Text => self.diagnostics.iter().map(Diagnostic::to_string).chain([summary]).collect(),
@@ -75,18 +117,19 @@ impl ValidationReport {
     }
 
     fn junit(&self) -> Page {
-        let lines = |file: &str, level| -> Vec<String> {
-            let found = self.diagnostics.iter().filter(|it| it.file == file && it.level == level);
-            found.map(|diagnostic| escape_xml(&diagnostic.to_string())).collect()
+        let of_file = |file: &str| -> (Vec<_>, Vec<_>) {
+            self.diagnostics.iter().filter(|it| it.file == file).partition(|it| self.is_failure(it))
         };
-        let failures = self.files.iter().filter(|file| !lines(file, DiagnosticLevel::Error).is_empty()).count();
+        let failures = self.files.iter().filter(|file| !of_file(file).0.is_empty()).count();
         let mut page = Page::default();
         page.line(r#"<?xml version="1.0" encoding="UTF-8"?>"#);
         page.line(format!(r#"<testsuite name="opamp" tests="{}" failures="{failures}">"#, self.files.len()));
         for file in &self.files {
             page.line(format!(r#"  <testcase classname="opamp" name="{}">"#, escape_xml(file)));
-            for (element, level) in [("failure", DiagnosticLevel::Error), ("system-out", DiagnosticLevel::Warning)] {
-                let text = lines(file, level).join("&#10;");
+            let (failing, others) = of_file(file);
+            for (element, diagnostics) in [("failure", failing), ("system-out", others)] {
+                let lines: Vec<_> = diagnostics.iter().map(|diagnostic| escape_xml(&diagnostic.to_string())).collect();
+                let text = lines.join("&#10;");
                 if !text.is_empty() {
                     page.line(format!("    <{element}>{text}</{element}>"));
                 }

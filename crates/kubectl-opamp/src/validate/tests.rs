@@ -22,7 +22,7 @@ spec:
   files:
   - name: a.yaml
     body: |
-      receivers: {}
+      receivers: {nop: }
       exporters: {}
   - name: b.yaml
     bodyFrom: {secretKeyRef: {name: backend, key: config}}
@@ -30,7 +30,7 @@ spec:
 apiVersion: v1
 kind: Secret
 metadata: {name: backend}
-stringData: {config: 'canary: 1'}
+stringData: {config: 'extensions: {canary: }'}
 ";
 
 fn report(file: &str, text: &str) -> ValidationReport {
@@ -48,12 +48,12 @@ fn accepts_and_rejects_the_same_objects_as_the_api_server() {
 }
 
 #[test]
-fn samples_and_quick_start_have_no_errors() {
+fn samples_and_quick_start_have_no_findings() {
     for path in ["samples", "quickstart.yaml"] {
         let mut files = BTreeMap::new();
         read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config").join(path), &mut files).unwrap();
         let report = validate(&files, "default").unwrap();
-        assert_eq!(report.errors(), 0, "{}", report.render(ReportFormat::Text));
+        assert!(report.diagnostics.is_empty(), "{}", report.render(ReportFormat::Text));
     }
 }
 
@@ -72,15 +72,50 @@ fn reports_each_mistake_once_with_its_line() {
         ("[{name: base}]", "[{name: bsae}]", "4: error: AgentFleet edge: RemoteConfig bsae does not exist"),
         ("name: edge", "name: edge, namespace: other", "4: error: AgentFleet edge: RemoteConfig base does not"),
         ("key: config", "key: other", "19: error: RemoteConfig base: file \"b.yaml\": Secret backend has no key"),
-        ("canary: 1", "{canary: 1, canary: 2}", "19: error: RemoteConfig base: file \"b.yaml\": line 1"),
-        ("kind: Secret", "kind: SealedSecret", "12: warning: RemoteConfig base: key config of Secret backend"),
-        ("kind: Secret", "kind: Secret\nsops: {}", "12: warning: RemoteConfig base: key config of Secret backend"),
-        ("1'}", "1']", "25: error: "),
+        ("{canary: }", "{canary: 1, canary: 2}", "19: error: RemoteConfig base: file \"b.yaml\": line 1"),
+        ("exporters", "exportres", "18: warning: RemoteConfig base: file \"a.yaml\": line 2: exportres is not a"),
+        ("extensions: {", "canary: {", "19: warning: RemoteConfig base: file \"b.yaml\": line 1: [redacted] is not"),
+        ("kind: Secret", "kind: SealedSecret", "12: notice: RemoteConfig base: key config of Secret backend"),
+        ("kind: Secret", "kind: Secret\nsops: {}", "12: notice: RemoteConfig base: key config of Secret backend"),
+        ("}'}", "}']", "25: error: "),
     ] {
         let text = report("f", &FILES.replace(correct, wrong)).render(ReportFormat::Text).to_string();
         assert!(text.starts_with(&format!("f:{expected}")) && text.lines().count() == 2, "{wrong}: {text}");
         assert!(!text.contains("canary"), "{text}");
     }
+}
+
+#[test]
+fn strict_fails_on_warnings_but_not_on_what_stayed_unchecked() {
+    let template = FILES.replace("  files:", "  template: Jinja\n  files:");
+    for (case, text, expected) in [
+        ("a typo", FILES.replace("exporters", "exportres"), true),
+        ("no Secret", FILES.replace("kind: Secret", "kind: SealedSecret"), false),
+        ("unchecked", template.replace("exporters: {}", "processors: {{ agent.attributes.all }}"), false),
+    ] {
+        let mut report = report("f", &text);
+        assert!(report.diagnostics.len() == 1 && !report.fails(), "{case}: {}", report.render(ReportFormat::Text));
+        report.strictness = report::Strictness::WarningsFail;
+        assert_eq!(report.fails(), expected, "{case}");
+        assert_eq!(report.render(ReportFormat::Junit).to_string().contains("<failure>"), expected, "{case}");
+    }
+}
+
+#[test]
+fn checks_a_remote_config_that_no_fleet_in_the_files_uses() {
+    let (_, alone) = FILES.split_once("---\n---\n").unwrap();
+    assert!(report("f", alone).diagnostics.is_empty());
+    assert_eq!(report("f", &alone.replace("exporters", "exportres")).diagnostics[0].line, 10);
+    let addition = include_str!("../../../../config/samples/40-backend.yaml");
+    assert!(report("f", addition).diagnostics.is_empty(), "other RemoteConfigs define its receiver");
+}
+
+#[test]
+fn file_that_is_not_in_the_repository_may_contain_anything() {
+    let uses = "service: {pipelines: {logs: {receivers: [nop], exporters: [otlp]}}}";
+    let files = FILES.replace("exporters: {}", uses).replace("kind: Secret", "kind: SealedSecret");
+    let [diagnostic] = &report("f", &files).diagnostics[..] else { panic!("only one notice") };
+    assert!(diagnostic.message.ends_with("is not in the files, and was not checked"), "{diagnostic}");
 }
 
 #[test]
