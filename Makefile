@@ -219,16 +219,21 @@ integration: controlplane ## Run tests with a real API server (OPAMP_TEST_KUBECO
 	$(RAISE_FILE_LIMIT) && cargo test --locked --workspace --test integration
 
 # Runs the end-to-end tests that a filter selects. The harness decides how many of them run at the same time.
-end_to_end = clients=$$(tests/e2e/clients.sh) && eval "$$clients" && $(RAISE_FILE_LIMIT) && \
+end_to_end = clients=$$(tests/e2e/clients.sh && tests/e2e/clients.sh prometheus) && eval "$$clients" && $(RAISE_FILE_LIMIT) && \
   NO_PROXY="127.0.0.0/8,$${NO_PROXY:-}" OPAMP_OPERATOR_BIN='$(OPERATOR)' OPAMP_SUPERVISOR_BIN='$(SUPERVISOR)' \
   cargo test --locked --workspace --test e2e -- --nocapture --test-threads 200 $(1)
 BROWSER_TESTS := ui::
 PAGE_BENCHMARK := ui::page_for_10000_agents
+GOOD_EDITS := data_flow::good_edits::
 
 .PHONY: e2e
 e2e: controlplane dist plugin ## Run end-to-end tests with real agents, 12 to 14 minutes (TEST=name: only these tests)
 	tests/controlplane/certmanager.sh > /dev/null
-	$(call end_to_end,--skip $(BROWSER_TESTS) $(TEST))
+	$(call end_to_end,--skip $(BROWSER_TESTS) --skip $(GOOD_EDITS) $(TEST))
+
+.PHONY: good-edits
+good-edits: controlplane dist ## Check that 50 good edits of real collectors raise no alarm, 20 minutes (RECORD=folder: keep their counters)
+	$(call end_to_end,$(GOOD_EDITS))
 
 .PHONY: browser
 browser: controlplane dist ## Run the end-to-end tests of the live page; needs Chromium

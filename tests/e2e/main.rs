@@ -14,6 +14,7 @@ mod commands;
 mod credential_canaries;
 mod crowds;
 mod custom_messages;
+mod data_flow;
 mod effective_configs;
 mod enrollment;
 mod fleet_changes;

@@ -29,8 +29,11 @@ pub struct Supervisor {
     /// The supervisor leads it, and its collector is in it.
     group: u32,
     _child: Child,
-    place: Arc<MutexGuard<'static, ()>>,
+    /// `None` if its collector uses none of the default ports.
+    place: Option<Place>,
 }
+
+type Place = Arc<MutexGuard<'static, ()>>;
 
 /// What the supervisor last reported about a configuration.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -66,23 +69,28 @@ impl Supervisor {
     /// Starts it with the documented `supervisor.yaml`, except for the operator's address. It merges `local_file` with the
     /// files from the operator.
     pub async fn start(folder: &Path, operator: SocketAddr, local_file: Option<&str>) -> Self {
-        Self::start_in(Arc::new(PLACE.lock().await), folder, operator, local_file, &[]).await
+        Self::start_in(Some(Arc::new(PLACE.lock().await)), folder, operator, local_file, &[]).await
     }
 
     /// Starts it with the documented `supervisor.yaml` and these further capabilities.
     pub async fn start_with(folder: &Path, operator: SocketAddr, capabilities: &[&str]) -> Self {
-        Self::start_in(Arc::new(PLACE.lock().await), folder, operator, None, capabilities).await
+        Self::start_in(Some(Arc::new(PLACE.lock().await)), folder, operator, None, capabilities).await
     }
 
     /// Starts one more. The collectors that already run must not use the default ports.
     pub async fn beside(&self, name: &str, operator: SocketAddr) -> Self {
         let folder = self.folder.join(name);
         fs::create_dir(&folder).expect("a folder for the supervisor");
-        Self::start_in(Arc::clone(&self.place), &folder, operator, None, &[]).await
+        Self::start_in(self.place.clone(), &folder, operator, None, &[]).await
+    }
+
+    /// Starts it with this `supervisor.yaml`. Its collector must not use the default ports.
+    pub fn start_apart(folder: &Path, file: &serde_json::Value) -> Self {
+        Self::spawn(None, folder, &file.to_string())
     }
 
     async fn start_in(
-        place: Arc<MutexGuard<'static, ()>>,
+        place: Option<Place>,
         folder: &Path,
         operator: SocketAddr,
         local_file: Option<&str>,
@@ -107,6 +115,11 @@ impl Supervisor {
         }
         let programs = PathBuf::from(provided("OPAMP_TEST_COLLECTOR"));
         symlink(programs.join("otelcol-contrib"), folder.join("otelcol-contrib")).expect("the collector is there");
+        Self::spawn(place, folder, &configuration)
+    }
+
+    fn spawn(place: Option<Place>, folder: &Path, configuration: &str) -> Self {
+        let programs = PathBuf::from(provided("OPAMP_TEST_COLLECTOR"));
         fs::write(folder.join("supervisor.yaml"), configuration).expect("the configuration is written");
         let log = fs::File::create(folder.join("supervisor.log")).expect("a log file");
         let child = Command::new(programs.join("opampsupervisor"))

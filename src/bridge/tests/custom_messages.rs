@@ -3,10 +3,11 @@
 use std::sync::mpsc;
 
 use opamp::{
+    data_flow,
     messages::{AgentToServer, CustomCapabilities, CustomMessage},
     session::custom::CustomMessageError,
 };
-use opamp_operator_api::custom_capability::CustomCapability;
+use opamp_operator_api::{custom_capability::CustomCapability, reasons::AgentReason};
 use opamp_operator_core::fleets::FleetEntry;
 
 use super::{
@@ -14,6 +15,7 @@ use super::{
     fleets::FleetBuilder as _,
     harness::{Agent, Replica, fleet},
 };
+use crate::agent_table::reporter::LocalFacts as _;
 
 const PAUSE: &str = "io.opentelemetry.pause";
 
@@ -73,4 +75,19 @@ async fn agent_that_waits_for_approval_exchanges_no_custom_messages() {
     assert_eq!(published.try_iter().collect::<Vec<_>>(), [false]);
     let sent = replica.bridge.send_custom_message("telemetry", agent.uid, message());
     assert_eq!(sent, Err(CustomMessageError::AgentOffline));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_agent_that_reports_its_data_learns_that_the_operator_takes_such_reports() {
+    let replica = Replica::alone(vec![fleet("telemetry", "edge").giving("first")]);
+    let (published, socket, mut agent) = (subscribe(&replica), replica.open(), Agent::new());
+    assert_eq!(socket.send_one(&agent.report()).custom_capabilities, None);
+
+    let custom_capabilities = Some(CustomCapabilities { capabilities: vec![data_flow::CAPABILITY.into()] });
+    let custom_message = Some(data_flow::Report::default().encode());
+    let report = AgentToServer { custom_capabilities, custom_message, ..agent.report() };
+    assert_eq!(socket.send_one(&report).custom_capabilities, report.custom_capabilities);
+
+    let flow = replica.bridge.facts(agent.uid).unwrap().flow.clone().unwrap();
+    assert_eq!((flow.reason, published.try_iter().count()), (Some(AgentReason::NoCounters), 0));
 }

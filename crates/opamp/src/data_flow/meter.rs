@@ -186,19 +186,25 @@ impl SignalMeter {
     }
 
     fn flow(&self, signal: Signal, age: u32) -> SignalFlow {
-        let floor = self.floor(age);
-        // Two stretches even out bursts. Without a floor, only the whole period does.
-        let recent = floor.map_or(PERIOD_SECONDS, |floor| RECENT_SECONDS.max(2 * floor.seconds)).min(age).max(1);
         SignalFlow {
             signal,
             intake: self.intake,
             accepted: self.accepted.growth(PERIOD_SECONDS, age),
             refused: self.refused.growth(PERIOD_SECONDS, age),
-            per_minute: self.arrived(recent, age).saturating_mul(60) / u64::from(recent),
-            floor,
+            per_minute: self.per_minute(age),
+            floor: self.floor(age),
             trouble: self.symptoms.trouble,
             exporters: self.exporters.iter().map(|(name, exporter)| exporter.flow(name, age)).collect(),
         }
+    }
+
+    fn per_minute(&self, age: u32) -> u64 {
+        // Traffic that has stopped has no floor now, but it had one.
+        let Some(arrived_at) = self.accepted.changed_at().max(self.refused.changed_at()) else { return 0 };
+        // Two stretches even out bursts. Without a floor, only the whole period does.
+        let recent = self.floor(arrived_at).map_or(PERIOD_SECONDS, |floor| RECENT_SECONDS.max(2 * floor.seconds));
+        let seconds = recent.min(age).max(1);
+        self.arrived(seconds, age).saturating_mul(60) / u64::from(seconds)
     }
 
     /// Returns the shortest floor that has a quarter of the average traffic, or else the longest that has any.

@@ -53,6 +53,12 @@ fn floor_is_as_long_as_the_pause_between_bursts() {
 }
 
 #[test]
+fn rate_shows_within_20_seconds_that_steady_traffic_has_stopped() {
+    let stops = |age: u64| reading(10 * age.min(200), queued(0, 0, 0));
+    assert_eq!([200, 210, 220].map(|seconds| flow(seconds, stops).per_minute), [600, 300, 0]);
+}
+
+#[test]
 fn fault_is_a_trouble_after_ten_seconds_and_is_remembered_for_a_minute() {
     let outage = |age: u64| match age {
         ..=20 | 61.. => reading(age, queued(age, 0, 0)),

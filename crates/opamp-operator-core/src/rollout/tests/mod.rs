@@ -2,9 +2,11 @@
 
 mod bug_reports;
 mod commands;
+mod data;
 mod evidence;
 mod fleet;
 mod freeze;
 mod news;
+mod queries;
 mod rules;
 mod waves;

@@ -1,0 +1,398 @@
+//! The check of data, with collectors in memory. Their counters pass through the real meter and tracker.
+//!
+//! The name of a revision says what it does to the spans: see [`Collector::count`].
+
+use std::{sync::Arc, time::Duration};
+
+use opamp::data_flow::{
+    Period, Report, Signal, Trouble,
+    meter::{ExporterReading, Meter, SignalReading},
+};
+use opamp_operator_api::{
+    condition::ConditionStatus,
+    data_check::{DataCheckMode, DataFlowResult},
+    reasons::FleetReason::{self, BackendDown, Completed, DataChanged, RolledBack, RollingOut},
+    rollout::RolloutVerb,
+};
+use serde_json::json;
+
+use super::fleet::ScriptedFleet;
+use crate::{
+    agent_facts::Doubt,
+    data_flow::tracker::{FleetState, FlowTracker},
+    rollout::history::good_revision,
+};
+
+/// A collector and its supervisor.
+struct Collector {
+    /// The spans that its senders offer in each second.
+    traffic: u64,
+    revision: Arc<str>,
+    age: u64,
+    counters: SignalReading,
+    meter: Meter,
+    before: Option<Period>,
+    /// Changes each report.
+    lie: fn(&mut Period),
+    tracker: FlowTracker,
+}
+
+struct Site {
+    fleet: ScriptedFleet,
+    collectors: Vec<Collector>,
+    backend: Backend,
+    runs: u32,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Backend {
+    Up,
+    Down,
+}
+
+impl Collector {
+    fn restart(&mut self, revision: &Arc<str>, run: u32) {
+        self.before = Some(self.meter.period());
+        self.revision = Arc::clone(revision);
+        self.age = 0;
+        self.counters = SignalReading { intake: u32::from(["port", "tuned"].contains(&&**revision)), ..<_>::default() };
+        self.meter = Meter::new(run);
+    }
+
+    /// Lets two seconds pass.
+    fn count(&mut self, backend: Backend) {
+        self.age += 2;
+        let kind = self.revision.trim_end_matches(char::is_numeric);
+        let arrived = if kind == "port" { 0 } else { 2 * self.traffic };
+        let accepted = if kind == "limit" { 0 } else { arrived };
+        self.counters.accepted += accepted;
+        self.counters.refused += arrived - accepted;
+        let names: &[&str] = match kind {
+            "nop" => &["debug", "nop"],
+            "renamed" | "renamedx" => &["otlp/main"],
+            "two" => &["otlp", "otlp/copy"],
+            _ => &["otlp"],
+        };
+        for name in names {
+            let exporter: &mut ExporterReading = self.counters.exporters.entry((*name).into()).or_default();
+            exporter.received += accepted;
+            let passed = match kind {
+                "filter" => accepted / 10,
+                "drop" => 0,
+                _ => accepted,
+            };
+            let waiting = exporter.queue.take().unwrap_or_default() + passed;
+            let is_stalled = backend == Backend::Down || ["dead", "renamedx"].contains(&kind);
+            exporter.queue = Some(if is_stalled { waiting } else { 0 });
+            match (kind, *name) {
+                (_, "nop") => {}
+                _ if is_stalled => {}
+                ("token", _) => exporter.failed += waiting,
+                _ => exporter.sent += waiting,
+            }
+        }
+        self.meter.record(&[(Signal::Spans, self.counters.clone())].into(), Duration::from_secs(self.age));
+    }
+
+    fn report(&mut self) -> Option<Report> {
+        if !self.meter.is_due() {
+            return None;
+        }
+        self.meter.mark_reported();
+        let mut current = self.meter.period();
+        (self.lie)(&mut current);
+        Some(Report { current: Some(current), before: self.before.clone() })
+    }
+}
+
+impl Site {
+    /// Returns collectors with this traffic that have run the revision `first` for two minutes. One tries an update
+    /// for 30 s, and then all get it.
+    fn with(traffic: &[u64]) -> Self {
+        let rollout = json!({"steps": [{"agents": 1, "soak": "30s"}, {"agents": "100%"}], "progressDeadline": "10s"});
+        let collector = |traffic: &u64| Collector {
+            traffic: *traffic,
+            revision: "first".into(),
+            age: 0,
+            counters: SignalReading::default(),
+            meter: Meter::new(0),
+            before: None,
+            lie: |_| {},
+            tracker: FlowTracker::default(),
+        };
+        let (fleet, collectors) =
+            (ScriptedFleet::with(traffic.len(), &rollout), traffic.iter().map(collector).collect());
+        let mut site = Self { fleet, collectors, backend: Backend::Up, runs: 0 };
+        site.run(120);
+        site
+    }
+
+    fn five() -> Self {
+        Self::with(&[100; 5])
+    }
+
+    fn edit(&mut self, revision: &'static str) -> &mut Self {
+        self.fleet.edit(revision);
+        self
+    }
+
+    /// Starts an edit, and returns the number of the collector that tries it.
+    fn canary_of(&mut self, revision: &'static str) -> usize {
+        self.edit(revision).run(4);
+        self.fleet.having(revision)[0]
+    }
+
+    fn run(&mut self, seconds: u64) -> FleetReason {
+        for _ in 0..seconds / 2 {
+            self.fleet.wait(2);
+            (0..self.collectors.len()).for_each(|number| self.tick(number));
+            self.fleet.members.clone_from(&self.fleet.agents);
+            self.fleet.reconcile();
+            self.fleet.serve();
+        }
+        self.fleet.reason
+    }
+
+    /// Returns the first reason other than those of a running rollout, and the seconds until then.
+    fn run_until_result(&mut self) -> (FleetReason, u64) {
+        self.run(4);
+        let seconds = (6..1_000).step_by(2).find(|_| self.run(2) != RollingOut).expect("the rollout has a result");
+        (self.fleet.reason, seconds)
+    }
+
+    fn tick(&mut self, number: usize) {
+        let (collector, agent) = (&mut self.collectors[number], Arc::clone(&self.fleet.agents[number]));
+        let revision = &agent.revision.as_ref().unwrap().hash;
+        if collector.revision != *revision {
+            self.runs += 1;
+            collector.restart(revision, self.runs);
+        }
+        collector.count(self.backend);
+        let Some(report) = collector.report().filter(|_| agent.is_connected() && !agent.is_unknown()) else { return };
+        let attempt = self.fleet.rollout().internal.attempt_epoch;
+        let state = FleetState { good_revision: good_revision(self.fleet.status()), attempt };
+        if let Some(flow) = collector.tracker.receive(report, &agent, state, self.fleet.now) {
+            self.fleet.agent(number).flow = Some(Arc::new(flow));
+        }
+    }
+
+    /// The replica forgets all reports.
+    fn restart_replica(&mut self) {
+        for number in 0..self.collectors.len() {
+            self.collectors[number].tracker = FlowTracker::default();
+            self.collectors[number].meter.mark_due();
+            self.fleet.agent(number).flow = Some(Arc::default());
+        }
+    }
+
+    fn reached(&self, revision: &str) -> usize {
+        self.fleet.received[revision].len()
+    }
+
+    fn result(&self) -> Option<DataFlowResult> {
+        self.fleet.rollout().data_flow.as_ref().map(|data| data.result)
+    }
+
+    fn others(&mut self, canary: usize) -> impl Iterator<Item = &mut Collector> {
+        self.collectors.iter_mut().enumerate().filter(move |(number, _)| *number != canary).map(|(_, it)| it)
+    }
+}
+
+#[test]
+fn change_that_loses_data_is_rolled_back_from_one_agent_within_a_minute() {
+    for (revision, reason, cause) in [
+        ("dead", "ExporterStalled", "exporter otlp has sent nothing of 1,200 spans (before, it sent 100 %)"),
+        ("renamedx", "ExporterStalled", "exporter otlp/main has sent nothing of"),
+        ("token", "ExporterFailing", "exporter otlp has failed to send 1,200 of 1,200 spans"),
+        ("nop", "NothingExported", "200 spans have arrived, but go only to debug and nop (before: to otlp)"),
+        ("limit", "ReceiverRefusing", "the receivers have refused 1,200 of 1,200 spans"),
+        ("drop", "NothingExported", "exporter otlp has sent nothing of"),
+    ] {
+        for agents in [1, 2, 5] {
+            let mut site = Site::with(&vec![100; agents]);
+            let (result, seconds) = site.edit(revision).run_until_result();
+            assert_eq!((result, site.reached(revision)), (RolledBack, 1), "{revision} on {agents}");
+            assert!(seconds < 60, "{revision} on {agents}: {seconds} s");
+            assert!(site.fleet.message().starts_with(cause), "{}", site.fleet.message());
+            assert_eq!((&*site.fleet.status().failures[0].reason, site.result()), (reason, Some(DataFlowResult::Lost)));
+        }
+    }
+}
+
+#[test]
+fn good_change_takes_no_longer_than_its_soak_and_one_report() {
+    for revision in ["second", "renamed", "two", "tuned"] {
+        let mut site = Site::five();
+        let (result, seconds) = site.edit(revision).run_until_result();
+        assert_eq!((result, site.result()), (Completed, Some(DataFlowResult::Flowing)), "{revision}");
+        assert!(seconds <= 40, "{revision}: {seconds} s");
+    }
+}
+
+#[test]
+fn much_less_data_waits_for_a_user_who_accepts_it_for_all_steps() {
+    for (before, revision, change) in [
+        ("first", "filter", "spans (before, it sent 100 %); that may be intended"),
+        ("first", "port", "0 spans arrive in a minute (before: 6,000)"),
+        ("two", "second", "exporter otlp/copy no longer gets spans (before: 6,000 a minute)"),
+    ] {
+        let mut site = Site::five();
+        site.edit(before).run(120);
+        assert_eq!(site.edit(revision).run_until_result().0, DataChanged, "{revision}");
+        assert!(site.fleet.message().contains(change), "{}", site.fleet.message());
+        let status = site.fleet.status().clone();
+        assert_eq!((site.run(600), site.reached(revision)), (DataChanged, 1), "{revision}");
+        assert_eq!(site.fleet.status().rollout, status.rollout, "new numbers cause no write");
+
+        site.fleet.command(RolloutVerb::Continue(1));
+        assert_eq!((site.run(120), site.result()), (Completed, Some(DataFlowResult::Accepted)), "{revision}");
+        assert_eq!(site.edit(if revision == "filter" { "filter2" } else { "third" }).run(120), Completed, "{revision}");
+    }
+}
+
+#[test]
+fn outage_in_any_step_blames_nobody_and_the_rollout_goes_on_afterwards() {
+    for agents in [1, 2, 5] {
+        for begins_after in [0, 10, 32, 34] {
+            let mut site = Site::with(&vec![100; agents]);
+            // A single agent that has never delivered with the update cannot know better.
+            site.edit("second").run(if agents == 1 { 10 } else { begins_after });
+            site.backend = Backend::Down;
+            assert_eq!(site.run(400), BackendDown, "{agents} agents, after {begins_after} s");
+            site.backend = Backend::Up;
+            assert_eq!(site.run(120), Completed, "{agents} agents, after {begins_after} s");
+        }
+    }
+}
+
+#[test]
+fn bad_change_during_an_outage_does_not_pass_when_the_outage_ends() {
+    let mut site = Site::five();
+    site.canary_of("dead");
+    site.backend = Backend::Down;
+    assert_eq!(site.run(120), BackendDown);
+    site.backend = Backend::Up;
+    assert_eq!((site.run(90), site.reached("dead")), (RolledBack, 1));
+}
+
+#[test]
+fn user_can_go_on_without_the_backend() {
+    let mut site = Site::five();
+    site.backend = Backend::Down;
+    site.run(30);
+    assert_eq!(site.edit("second").run(60), BackendDown);
+    site.fleet.command(RolloutVerb::Continue(1));
+    assert_eq!(site.run(60), Completed);
+}
+
+#[test]
+fn first_step_prefers_an_agent_with_traffic() {
+    for busy in 0..5 {
+        let mut traffic = [0; 5];
+        traffic[busy] = 100;
+        assert_eq!(Site::with(&traffic).canary_of("second"), busy);
+    }
+}
+
+#[test]
+fn first_step_gets_another_agent_if_the_senders_of_its_own_have_left() {
+    let mut site = Site::five();
+    let canary = site.canary_of("dead");
+    site.collectors[canary].traffic = 0;
+    assert_eq!((site.run(180), site.reached("dead")), (RolledBack, 2));
+}
+
+#[test]
+fn rollout_without_evidence_completes_and_says_so() {
+    let mut idle = Site::with(&[0; 5]);
+    assert_eq!(idle.edit("dead").run(60), Completed);
+    assert!(idle.fleet.message().ends_with("data was not checked, because no agent had traffic"));
+
+    let mut without_counters = ScriptedFleet::twenty();
+    assert_eq!(without_counters.edit("second").run(600), Completed);
+    assert!(without_counters.message().ends_with("data was not checked, because no agent reports counters"));
+}
+
+#[test]
+fn agent_that_announces_counters_and_sends_none_delays_its_step_by_90_seconds() {
+    let mut fleet = ScriptedFleet::with(1, &json!({"steps": [{"agents": "100%"}], "progressDeadline": "10s"}));
+    fleet.agent(0).flow = Some(Arc::default());
+    assert_eq!([fleet.edit("second").run(90), fleet.run(15)], [RollingOut, Completed]);
+}
+
+#[test]
+fn fleet_can_turn_the_check_off() {
+    let mut site = Site::five();
+    site.fleet.fleet.spec.rollout.data_check = DataCheckMode::Disabled;
+    assert_eq!((site.edit("nop").run(60), site.result()), (Completed, None));
+}
+
+#[test]
+fn senders_that_move_to_other_gateways_or_stop_everywhere_raise_no_alarm() {
+    for of_others in [125, 0] {
+        let mut site = Site::five();
+        let canary = site.canary_of("tuned");
+        site.collectors[canary].traffic = 0;
+        site.others(canary).for_each(|other| other.traffic = of_others);
+        assert_eq!(site.run_until_result().0, Completed, "the others get {of_others}");
+    }
+}
+
+#[test]
+fn one_lying_agent_changes_no_verdict_of_another() {
+    let stalls: fn(&mut Period) = |period| period.signals[0].exporters[0].trouble = Some(Trouble::Stalled);
+    let is_fine: fn(&mut Period) = |period| period.signals[0].exporters[0].trouble = None;
+    let sends_little: fn(&mut Period) = |period| period.signals[0].exporters[0].sent /= 100;
+    let gets_all: fn(&mut Period) = |period| period.signals[0].per_minute = u64::MAX;
+    let is_slow: fn(&mut Period) = |period| period.signals[0].exporters[0].delay_seconds = 300;
+    for (revision, backend, lie, expected) in [
+        ("dead", Backend::Up, stalls, RolledBack),
+        ("dead", Backend::Up, is_slow, RolledBack),
+        ("second", Backend::Down, is_fine, BackendDown),
+        ("filter", Backend::Up, sends_little, DataChanged),
+        ("port", Backend::Up, gets_all, DataChanged),
+    ] {
+        let mut site = Site::with(&[100; 4]);
+        let canary = site.canary_of(revision);
+        site.backend = backend;
+        site.others(canary).next().unwrap().lie = lie;
+        assert_eq!((site.run(100), site.reached(revision)), (expected, 1), "{revision}");
+    }
+}
+
+#[test]
+fn earlier_bad_edit_excuses_nothing() {
+    let mut site = Site::with(&[100]);
+    assert_eq!(site.edit("filter").run(60), DataChanged);
+    assert_eq!(site.edit("filter2").run(120), DataChanged);
+    assert_eq!(site.edit("nop").run(60), RolledBack);
+}
+
+#[test]
+fn replica_that_restarts_still_knows_what_the_agent_did_before() {
+    for (revision, expected) in [("filter", DataChanged), ("drop", RolledBack)] {
+        let mut site = Site::with(&[100; 2]);
+        site.edit(revision).run(10);
+        site.restart_replica();
+        assert_eq!((site.run(120), site.reached(revision)), (expected, 1), "{revision}");
+    }
+}
+
+#[test]
+fn agent_is_not_blamed_while_most_others_cannot_be_asked() {
+    let mut site = Site::five();
+    let canary = site.canary_of("second");
+    site.backend = Backend::Down;
+    (0..5).filter(|number| *number != canary).for_each(|number| site.fleet.agent(number).doubt = Some(Doubt::NoNews));
+    site.collectors[canary].restart(&"second".into(), 99);
+    assert_eq!(site.run(120), RollingOut);
+}
+
+#[test]
+fn agent_that_leaves_before_its_result_proves_nothing() {
+    let mut site = Site::five();
+    let canary = site.canary_of("filter");
+    assert_eq!(site.run(60), DataChanged);
+    site.fleet.set_connected([canary], ConditionStatus::False);
+    assert_eq!((site.run(120), site.reached("filter")), (DataChanged, 2));
+}
