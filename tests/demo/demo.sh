@@ -3,13 +3,14 @@
 #   ONCE=1             exit after the last step: 0 if every step did, else 1; otherwise it runs on until Ctrl-C
 #   CLUSTER=context    use the cluster of this kubeconfig context instead of a local control plane
 #   OPAMP_OPERATOR_BIN the operator to show, instead of one that is downloaded or built here
-#   OPAMP_RELEASE_URL  where to download it; the default is the GitHub release of the tag that is checked out
+#   OPAMP_SUPERVISOR_BIN the same for the supervisor
+#   OPAMP_RELEASE_URL  where to download them; the default is the GitHub release of the tag that is checked out
 # It leaves nothing behind: processes, files and, in a cluster of yours, objects are removed at the end.
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 cd "$root"
 work=$(mktemp -d "${TMPDIR:-/tmp}/opamp-demo.XXXXXX")
-operator_pid='' agents_pid='' plane='' touched_cluster=''
+operator_pid='' agents_pid='' collector_pids='' plane='' touched_cluster=''
 
 bold='' dim='' green='' red='' plain=''
 if [ -t 1 ]; then bold=$'\e[1m' dim=$'\e[2m' green=$'\e[32m' red=$'\e[31m' plain=$'\e[0m'; fi
@@ -75,7 +76,7 @@ finish() {
   [ $code = 0 ] || [ $code = 130 ] || printf '\n%sThe demo failed.%s\n' "$red" "$plain" >&2
   printf '\nCleaning up …\n'
   exec 7>&- 2> /dev/null || true # the end of their input stops the agents
-  for pid in $agents_pid $operator_pid; do
+  for pid in $collector_pids $agents_pid $operator_pid; do
     kill -TERM "$pid" 2> /dev/null || continue
     for _ in $(seq 100); do kill -0 "$pid" 2> /dev/null || break; sleep 0.1; done
     kill -KILL "$pid" 2> /dev/null || true
@@ -144,27 +145,29 @@ release_url() {
     echo "https://github.com/${BASH_REMATCH[1]%.git}/releases/download/$tag"
 }
 
-download_operator() { # sets $operator
+download() { # program: prints its path
   local url name
   url=${OPAMP_RELEASE_URL:-$(release_url)} || return 1
-  name=opamp-operator-linux-$(go env GOHOSTARCH)
+  name=$1-linux-$(go env GOHOSTARCH)
   (cd "$work" && curl -fsSL --connect-timeout 5 -O "$url/$name" -O "$url/SHA256SUMS" &&
     grep " $name\$" SHA256SUMS | sha256sum --check --quiet) || return 1
-  operator=$work/$name
-  chmod +x "$operator"
+  chmod +x "$work/$name"
+  echo "$work/$name"
+}
+
+download_or_build() { # program: prints its path
+  download "$1" && return
+  echo "   No release binary of $1 is available for this checkout. The first build takes some minutes." >&2
+  command -v cargo > /dev/null || fail "cargo is missing: install rustup from https://rustup.rs, and a C compiler"
+  cargo build --release --locked --package "$1" >&2 && echo "${CARGO_TARGET_DIR:-target}/release/$1"
 }
 
 build() {
-  step "Get the operator and the agents"
-  operator=${OPAMP_OPERATOR_BIN:-}
-  if [ -z "$operator" ] && ! download_operator; then
-    echo "   No release binary is available for this checkout. The first build takes some minutes."
-    command -v cargo > /dev/null || fail "cargo is missing: install rustup from https://rustup.rs, and a C compiler"
-    cargo build --release --locked
-    operator=${CARGO_TARGET_DIR:-target}/release/opamp-operator
-  fi
+  step "Get the operator, the supervisor and the agents"
+  operator=${OPAMP_OPERATOR_BIN:-$(download_or_build opamp-operator)}
+  supervisor=${OPAMP_SUPERVISOR_BIN:-$(download_or_build opamp-supervisor)}
   local exports
-  exports=$(tests/e2e/clients.sh agents)
+  exports=$(tests/e2e/clients.sh agents collector)
   eval "$exports"
   good "$("$operator" version)"
 }
@@ -290,6 +293,47 @@ mend_it() {
   expect "all twenty are up to date" 15 field_is fleet/edge '{.status.agents.upToDate}' 20
 }
 
+start_collectors() {
+  step "Start five real collectors" "They run under opamp-supervisor, and send their host's metrics to a backend, which is a sixth collector."
+  local collector=$OPAMP_TEST_COLLECTOR/bare/otelcol-contrib
+  backend=127.0.0.1:$(free_port)
+  sed "s/BACKEND/$backend/" tests/demo/backend.yaml > "$work/backend.yaml"
+  "$collector" --config "$work/backend.yaml" > "$work/backend.log" 2>&1 &
+  collector_pids=$!
+  send_to "$backend"
+  for host in 1 2 3 4 5; do
+    SERVER=$listen COLLECTOR=$collector HOST=vm-$host STORAGE=$work/vm-$host \
+      "$supervisor" --config tests/demo/supervisor.yaml > "$work/vm-$host.log" 2>&1 &
+    collector_pids="$! $collector_pids"
+  done
+  expect "all five deliver their data" 120 collectors_deliver 5
+  expect "and their fleet is ready" 120 field_is fleet/vms '{.status.conditions[?(@.type=="Ready")].reason}' Completed
+  show "$KUBECTL" get fleet vms -n telemetry
+}
+send_to() { # address
+  sed "s/BACKEND/$1/" tests/demo/collectors.yaml | k apply --server-side -f - > /dev/null
+}
+collectors_deliver() { # count
+  local reasons
+  reasons=$(k get agents -o 'jsonpath={.items[*].status.conditions[?(@.type=="DataFlowing")].reason}')
+  echo "$reasons"
+  [ "$(grep -o Flowing <<< "$reasons" | wc -l)" = "$1" ]
+}
+
+lose_data() {
+  step "Make a change that loses data" "The endpoint has a typo. A collector starts with it, stays healthy, and delivers nothing."
+  local began=$SECONDS
+  send_to 127.0.0.1:1
+  expect "one collector's exporter stalls" 60 collectors_deliver 4
+  expect "the fleet rolls the change back" 60 field_is fleet/vms '{.status.rollout.phase}' RolledBack
+  echo "     That took $((SECONDS - began)) s."
+  show "$KUBECTL" get fleet vms -n telemetry -o 'jsonpath={.status.conditions[0].message}{"\n"}'
+  expect "that collector delivers again" 60 collectors_deliver 5
+  [ "$(grep -l 'connection refused' "$work"/vm-*.log | wc -l)" = 1 ] || fail "not exactly one collector has tried the endpoint"
+  good "only one of five collectors has had the change"
+  send_to "$backend"
+}
+
 fall_ill() {
   step "An agent falls ill" "It reports that its disk is full."
   ask_agents '{"do":"health","agents":[3],"healthy":false,"error":"disk full"}' > /dev/null || fail "the agent does not answer"
@@ -335,5 +379,7 @@ change_reaches_them
 bad_change_stops
 break_it
 mend_it
+start_collectors
+lose_data
 fall_ill
 play_on

@@ -32,6 +32,12 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: More than 5 % of the connected agents of a fleet are unhealthy.
+  - alert: OpampAgentsLoseData
+    expr: max by (namespace, fleet) (opamp_operator_fleet_agents{job="opamp-operator",state="LosingData"}) / max by (namespace, fleet) (opamp_operator_fleet_agents{job="opamp-operator",state="Connected"}) > 0.05
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: More than 5 % of the connected agents of a fleet do not deliver their data.
   - alert: OpampAgentsAreUnknown
     expr: max by (namespace, fleet) (opamp_operator_fleet_ready{job="opamp-operator",reason="AgentsUnknown"}) == 0
     for: 5m

@@ -173,6 +173,19 @@ tests:
       exp_annotations: {summary: "More than 5 % of the connected agents of a fleet are unhealthy."}
 - interval: 1m
   input_series:
+  - series: opamp_operator_fleet_agents{job="opamp-operator",namespace="telemetry",fleet="edge",state="Connected"}
+    values: "100x40"
+  - series: opamp_operator_fleet_agents{job="opamp-operator",namespace="telemetry",fleet="edge",state="LosingData"}
+    values: "5x19 6x20"
+  alert_rule_test:
+  - {alertname: OpampAgentsLoseData, eval_time: 24m, exp_alerts: []}
+  - alertname: OpampAgentsLoseData
+    eval_time: 26m
+    exp_alerts:
+    - exp_labels: {severity: warning, namespace: telemetry, fleet: edge}
+      exp_annotations: {summary: "More than 5 % of the connected agents of a fleet do not deliver their data."}
+- interval: 1m
+  input_series:
   - series: opamp_operator_fleet_ready{job="opamp-operator",namespace="telemetry",fleet="edge",reason="AgentsUnknown"}
     values: "_x10 0x10"
   alert_rule_test:

@@ -18,7 +18,7 @@ fn two_steps() -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn change_that_loses_data_reaches_one_collector_and_is_rolled_back_within_a_minute() {
-    let site = site("data-lost", json!({})).await;
+    let site = site("data-lost", json!({"failurePolicy": "Rollback"})).await;
     let causes = ["has sent nothing of", "has failed to send", "go only to nop", "the receivers have refused"];
     for (config, cause) in site.bad_configs().iter().zip(causes) {
         let reach = site.change(|| site.offer(config)).await;
