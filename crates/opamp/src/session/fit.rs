@@ -41,7 +41,9 @@ impl Session {
     fn unshortened_bytes(&self) -> usize {
         let record = &self.record;
         let offers: usize = record.offers.0.iter().map(OfferStatus::memory_bytes).sum();
-        let health = record.health.as_deref().filter(|_| !self.is_otel_bridge()).map_or(0, Health::memory_bytes);
-        record.memory_bytes() - offers - health
+        if self.is_otel_bridge() {
+            return record.memory_bytes() - offers;
+        }
+        record.memory_bytes() - offers - record.health.as_deref().map_or(0, Health::memory_bytes)
     }
 }
