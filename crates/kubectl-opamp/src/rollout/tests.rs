@@ -1,6 +1,9 @@
 //! Tests the patches and the view of a rollout.
 
-use opamp_operator_api::rollout::{ROLLOUT_ANNOTATION, RolloutCounts};
+use opamp_operator_api::{
+    agent_fleet::AgentCounts,
+    rollout::{ROLLOUT_ANNOTATION, RolloutCounts},
+};
 use serde_json::from_value;
 
 use super::*;
@@ -88,6 +91,29 @@ fn docs_show_the_real_view() {
         &include_str!("../../../../docs/plugin.md"),
         &[page.to_string().replace("shops", "telemetry").trim_end()],
     );
+}
+
+#[test]
+fn readme_shows_the_real_view_of_lost_data() {
+    let mut fleet = rolling("RolledBack", "RolledBack");
+    let status = fleet.status.as_mut().unwrap();
+    let rollout = json!({
+        "phase": "RolledBack", "startedAt": "2027-01-01T00:00:00Z", "dataFlow": {"result": "Lost"},
+        "agents": {"affected": 412, "given": 1, "succeeded": 0, "pending": 0, "failed": 1},
+    });
+    let stalled = json!({"type": "Stalled", "status": "True", "reason": "RolledBack", "message": "", "lastTransitionTime": "2027-01-01T00:00:30Z"});
+    let message = "exporter otlphttp has sent nothing of 12,480 spans (before, it sent 99.9 %)";
+    status.rollout = from_value(rollout).unwrap();
+    status.conditions = from_value(json!([stalled])).unwrap();
+    status.failures =
+        from_value(json!([{"agent": "uid", "host": "host-7", "reason": "", "message": message}])).unwrap();
+    status.agents = Some(AgentCounts::default());
+
+    let page = view::progress(&fleet, None).to_string();
+
+    let told: Vec<_> = page.lines().skip_while(|line| !line.starts_with("✖ Rolled back")).take(2).collect();
+    assert_eq!(told.len(), 2, "{page}");
+    assert_contains(&include_str!("../../../../README.md"), &[&told.join("\n")]);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt as _;
 use opamp_operator_api::{
     agent_fleet::{AgentFleet, AgentFleetStatus},
+    condition::{ConditionType, find},
     data_check::DataFlowResult,
     rollout::{RolloutCounts, RolloutPace, RolloutPhase, RolloutStatus},
 };
@@ -38,13 +39,15 @@ pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
         add_steps(&mut page, fleet, &rollout, now);
         page.line("");
     }
-    failures(&status).for_each(|failure| page.styled(RED, format!("Failed: {failure}")));
+    if let Some([cause, extent]) = data_loss(&rollout, &status) {
+        page.styled(RED, cause);
+        page.line(extent);
+    } else {
+        failures(&status).for_each(|failure| page.styled(RED, format!("Failed: {failure}")));
+    }
     // While the steps run, the message repeats the numbers above.
     if summary.health != FleetHealth::InProgress || !summary.remedy.is_empty() {
         page.line(summary.message);
-    }
-    if let Some(recovery) = recovery(&rollout, &status) {
-        page.line(recovery);
     }
     match pending_command(fleet) {
         Some(command) => page.line(format!("Waiting for the operator to carry out {command}.")),
@@ -60,20 +63,27 @@ pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
     page
 }
 
-/// Says how far a change that has lost data has got, and whether that is over.
-fn recovery(rollout: &RolloutStatus, status: &AgentFleetStatus) -> Option<String> {
+/// Tells of a change that has lost data: what it did, how far it got, and whether that is over.
+fn data_loss(rollout: &RolloutStatus, status: &AgentFleetStatus) -> Option<[String; 2]> {
     let has_lost_data = rollout.data_flow.as_ref()?.result == DataFlowResult::Lost;
     if !has_lost_data || rollout.phase != RolloutPhase::RolledBack {
         return None;
     }
+    let stopped_at = find(&status.conditions, ConditionType::Stalled)?.last_transition_time.0;
+    let seconds = stopped_at.duration_since(rollout.started_at.as_ref()?.0).as_secs();
+    let failure = status.failures.first()?;
+    let name = failure.host.as_ref().unwrap_or(&failure.agent);
     let RolloutCounts { given, affected, .. } = rollout.agents;
+    let (were, deliver) = if given == 1 { ("was", "delivers") } else { ("were", "deliver") };
     let agents = status.agents.as_ref()?;
-    let state = match agents.losing_data {
-        Some(losing) => format!("Agents that still lose data: {losing}."),
-        None if agents.up_to_date < agents.connected => "The rollback is under way.".into(),
-        None => "No agent loses data any more.".into(),
+    let recovery = match agents.losing_data {
+        None if agents.up_to_date == agents.connected => format!(", and {deliver} again"),
+        Some(_) | None => "; the data does not flow everywhere yet".into(),
     };
-    Some(format!("{given} of {affected} agents had the change. {state}"))
+    Some([
+        format!("✖ Rolled back after {seconds} s: on {name}, {}.", failure.message),
+        format!("  {given} of {affected} agents {were} affected{recovery}."),
+    ])
 }
 
 /// Rounds up, so that one failed agent among thousands is visible. The largest part makes room for this.
