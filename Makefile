@@ -232,7 +232,7 @@ e2e: controlplane dist plugin ## Run end-to-end tests with real agents, 12 to 14
 	$(call end_to_end,--skip $(BROWSER_TESTS) --skip $(GOOD_EDITS) $(TEST))
 
 .PHONY: good-edits
-good-edits: controlplane dist ## Check that 50 good edits of real collectors raise no alarm, 20 minutes (RECORD=folder: keep their counters)
+good-edits: controlplane dist ## Check that 50 good edits of real collectors raise no alarm, 15 minutes (RECORD=folder: keep their counters)
 	$(call end_to_end,$(GOOD_EDITS))
 
 .PHONY: browser

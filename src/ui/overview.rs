@@ -185,7 +185,7 @@ fn refusal<'a>(agent: &'a AgentFacts, status: &'a AgentFleetStatus) -> Option<(&
 /// Returns the state of an agent, unless it is healthy and runs the offered revision.
 fn deviation(agent: &AgentFacts, offered: Option<&str>) -> Option<CellState> {
     let has_revision = agent.revision.as_ref().map(|revision| &*revision.hash) == offered;
-    if agent.is_unhealthy() {
+    if agent.is_unhealthy() || agent.loses_data() {
         Some(CellState::Unhealthy)
     } else if agent.is_pending || offered.is_none() {
         Some(CellState::Unmanaged)

@@ -127,7 +127,7 @@ pub struct QueryStatus {
     /// - `Pending`: not all agents have run the update for `delay`, or a value
     ///   outside of the bounds is not confirmed yet.
     /// - `Passed`: the last answer was within the bounds.
-    /// - `Failed`: three answers in a row were not.
+    /// - `Failed`: the answers were not, for `delay` or for a minute.
     /// - `NoData`: the answer is empty, or there is none.
     pub result: QueryResult,
     /// For `Failed`, the value. For `NoData`, the cause.

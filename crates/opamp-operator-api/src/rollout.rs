@@ -82,8 +82,8 @@ pub struct RolloutStrategy {
     #[serde(default)]
     pub data_check: DataCheckMode,
     /// Queries to the Prometheus that the operator's admin has set, at most 8.
-    /// A step passes only while all are within their bounds. Three answers in a
-    /// row outside of them fail the rollout. Without an answer, the fleet is
+    /// A step passes only while all are within their bounds. One that stays
+    /// outside of them fails the rollout. Without an answer, the fleet is
     /// `Ready=False, WaitingForMetrics`. Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]

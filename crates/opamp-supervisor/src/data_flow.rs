@@ -147,7 +147,7 @@ impl DataFlow {
         let Some(run) = &mut self.run else { return };
         match page {
             Ok(page) => run.record(&page),
-            Err(reason) => return run.fail(&reason, &self.client),
+            Err(reason) => return run.fail(&reason, self.before.as_ref(), &self.client),
         }
         if run.meter.is_due()
             && send(&Report { current: Some(run.meter.period()), before: self.before.clone() }, &self.client)
@@ -176,7 +176,7 @@ impl Run {
         self.failures = 0;
     }
 
-    fn fail(&mut self, reason: &str, client: &Client) {
+    fn fail(&mut self, reason: &str, before: Option<&Period>, client: &Client) {
         self.failures = self.failures.saturating_add(1);
         if self.failures == FAILURES_LIMIT {
             tracing::warn!(
@@ -185,7 +185,7 @@ impl Run {
             );
         }
         if self.failures.is_multiple_of(FAILURES_LIMIT) {
-            send(&Report::default(), client);
+            send(&Report { current: None, before: before.cloned() }, client);
             self.meter.mark_due();
         }
     }

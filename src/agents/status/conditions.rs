@@ -12,9 +12,7 @@ use opamp_operator_api::{
     condition::{ConditionStatus, ConditionType, DesiredCondition, find},
     reasons::AgentReason,
 };
-use opamp_operator_core::{
-    agent_summary::Acceptance, data_flow::condition::condition, rollout::offer_kinds::prerequisites,
-};
+use opamp_operator_core::{agent_summary::Acceptance, rollout::offer_kinds::prerequisites};
 
 use super::view::{
     AgentView, AssignmentView, FleetOfferView, FleetView, IssuedCertificateView, LivenessView, OfferConditionView,
@@ -42,12 +40,7 @@ pub(super) fn desired_conditions(
 fn data_flowing(view: &AgentView, known: Option<(AgentReason, String)>) -> Option<(AgentReason, String)> {
     // The agent has not told this process its capabilities.
     let Some(facts) = &view.facts else { return known };
-    let flow = facts.flow.as_ref()?;
-    if flow.reported_at.is_none() {
-        return known;
-    }
-    let previous = flow.reason.or_else(|| known.map(|(reason, _)| reason));
-    condition(flow.period.as_ref(), previous).or_else(|| Some((previous?, String::new())))
+    facts.flow.as_ref()?.condition(known)
 }
 
 /// Returns the reason and the message of each condition that `Ready` depends on, most important first. `known` returns

@@ -2,14 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use futures::future::join_all;
 use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet};
 use opamp_operator_core::rollout::{
     affected_agents::AffectedAgent,
     queries::{Answer, QUERY_INTERVAL, Question, queries_of, questions},
 };
 use parking_lot::Mutex;
-use tokio::{task::JoinSet, time::Instant};
+use tokio::{sync::Mutex as AsyncMutex, task::JoinSet, time::Instant};
 
 use crate::prometheus::Prometheus;
 
@@ -23,6 +22,8 @@ struct Rounds {
     /// At most one round. Dropping it cancels its requests.
     running: JoinSet<Vec<Answer>>,
     began_at: Option<Instant>,
+    /// The fleets of a namespace share it, and ask one query at a time. So slow queries delay no other tenant.
+    turn: Arc<AsyncMutex<()>>,
 }
 
 impl Queries {
@@ -37,14 +38,17 @@ impl Queries {
             return Vec::new();
         }
         let mut fleets = self.0.lock();
-        let rounds = fleets.entry(ObjectKey::of(fleet)).or_default();
+        let key = ObjectKey::of(fleet);
+        let neighbour = fleets.iter().find(|(other, _)| other.namespace == key.namespace);
+        let turn = neighbour.map(|(_, rounds)| Arc::clone(&rounds.turn)).unwrap_or_default();
+        let rounds = fleets.entry(key).or_insert_with(|| Rounds { turn: Arc::clone(&turn), ..Rounds::default() });
         if let Some(Ok(answers)) = rounds.running.try_join_next() {
             rounds.answers = answers;
         }
         if rounds.running.is_empty() && rounds.began_at.is_none_or(|last| last.elapsed() >= QUERY_INTERVAL) {
             let questions = questions(fleet, affected, opamp_server::now().wall);
             rounds.began_at = Some(Instant::now());
-            rounds.running.spawn(ask_all(questions, rounds.answers.clone(), prometheus.cloned()));
+            rounds.running.spawn(ask_all(questions, rounds.answers.clone(), prometheus.cloned(), turn));
         }
         rounds.answers.clone()
     }
@@ -63,12 +67,19 @@ pub fn has_queries(fleet: &AgentFleet) -> bool {
     rollout.is_some_and(|rollout| !queries_of(fleet, rollout).is_empty())
 }
 
-async fn ask_all(questions: Vec<Question>, earlier: Vec<Answer>, prometheus: Option<Arc<Prometheus>>) -> Vec<Answer> {
-    let answer = async |question: Question| {
+async fn ask_all(
+    questions: Vec<Question>,
+    earlier: Vec<Answer>,
+    prometheus: Option<Arc<Prometheus>>,
+    turn: Arc<AsyncMutex<()>>,
+) -> Vec<Answer> {
+    let _turn = turn.lock().await;
+    let mut answers = Vec::new();
+    for question in questions {
         let values = ask(&question, prometheus.as_deref()).await;
-        question.answer(values, &earlier)
-    };
-    join_all(questions.into_iter().map(answer)).await
+        answers.push(question.answer(values, &earlier, opamp_server::now().wall));
+    }
+    answers
 }
 
 async fn ask(question: &Question, prometheus: Option<&Prometheus>) -> Result<Vec<f64>, String> {

@@ -70,7 +70,6 @@ impl Backend {
     }
 }
 
-#[expect(clippy::unused_async, reason = "axum calls only async handlers")]
 async fn receive(State(state): State<Arc<BackendState>>, headers: HeaderMap, body: Bytes) -> StatusCode {
     if state.is_down.load(Ordering::Relaxed) {
         return StatusCode::SERVICE_UNAVAILABLE;

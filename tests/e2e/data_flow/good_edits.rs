@@ -6,8 +6,10 @@ use serde_json::{Value, json};
 use super::{LIMIT, Layout, Site, Supervisors, Traffic, add_processor, set_in_pipelines};
 use crate::harness::{Condition, Kind, Load, Scenario, wait_for};
 
+type Edit = fn(&mut Value);
+
 /// Each begins with the first configuration, so it also takes back the edit before it.
-const EDITS: [(&str, fn(&mut Value)); 10] = [
+const EDITS: [(&str, Edit); 10] = [
     ("a setting of the receiver", |config| limit_requests(config, 1_000_000)),
     ("a batch that leaves every 10 s", |config| add_processor(config, "batch", json!({"timeout": "10s"}))),
     ("a tail sampler", |config| {

@@ -70,6 +70,8 @@ impl Machine {
             Supervisors::Own => (Some(OwnSupervisor::start(&folder, &file)), None),
             Supervisors::Official => {
                 file["agent"]["executable"] = json!(collector_build("."));
+                // It first starts the collector without `config_files`, and five of them would fight for port 8888.
+                file["agent"]["args"] = json!(["--config", "local.yaml"]);
                 file["agent"]["bootstrap_timeout"] = json!("60s");
                 file["capabilities"]["reports_remote_config"] = json!(true);
                 (None, Some(Supervisor::start_apart(&folder, &file)))

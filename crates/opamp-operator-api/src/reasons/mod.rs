@@ -428,8 +428,8 @@ agent_reasons! {
         /// The agent accepts remote configuration, but does not report the
         /// result.
         ReportUnsupported is ConfigApplied Unknown => "If it can, enable the capability ReportsRemoteConfig in the agent.",
-        /// An exporter has sent data within the last five minutes, and none
-        /// fails or stalls.
+        /// An exporter has sent data within the last hour, and none fails or
+        /// stalls.
         Flowing is DataFlowing True => "",
         /// An exporter has given up more than a fifth of its latest data.
         ExporterFailing is DataFlowing False => "Check the exporter's credentials and its backend. The collector's log has the error.",
@@ -439,8 +439,8 @@ agent_reasons! {
         ReceiverRefusing is DataFlowing False => "Check the limits of the processor `memory_limiter`, and the collector's log.",
         /// Data arrives, and the collector has only the exporter `nop`.
         NothingExported is DataFlowing False => "Add an exporter to the pipelines.",
-        /// No exporter has sent anything within the last five minutes, or since
-        /// the collector has started after a fault.
+        /// No exporter has sent anything for an hour, in the first five
+        /// minutes, or since a fault has ended.
         NoTraffic is DataFlowing Unknown => "",
         /// The agent cannot read the counters of its collector.
         NoCounters is DataFlowing Unknown => "See the supervisor's log. Set `service.telemetry.metrics` in a file, not on the collector's command line.",

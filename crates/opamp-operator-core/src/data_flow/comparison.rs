@@ -2,7 +2,7 @@
 //! rule that applies decides.
 
 use jiff::Timestamp;
-use opamp::data_flow::{ExporterFlow, Period, Signal, SignalFlow, Trouble};
+use opamp::data_flow::{ExporterFlow, Floor, PERIOD_SECONDS, Period, Signal, SignalFlow, Trouble};
 use serde::{Deserialize, Serialize};
 
 /// How many seconds a run needs, beyond the delay of an exporter, until a fault would have become a trouble.
@@ -59,8 +59,10 @@ pub enum Symptom {
     NothingSent,
     /// The receivers refuse items.
     Refusing,
-    /// An exporter that delivered is gone, and none has taken its place.
+    /// An exporter that delivered is gone without a successor, or has lost its receivers.
     ExporterRemoved,
+    /// The counters of a signal that was delivered can no longer be read.
+    CountersLost,
     /// Less than half of the previous share of the items reaches an exporter.
     LessLeaves,
     /// Less than a third of the previous minimum arrives.
@@ -97,6 +99,22 @@ impl Comparison {
         comparison
     }
 
+    /// Returns the result for a report without counters. The update may have turned them off, or may starve the collector.
+    #[must_use]
+    pub fn without_counters(before: Option<&Period>, now: Timestamp) -> Self {
+        let flows = before.iter().flat_map(|before| &before.signals);
+        let delivered = flows.filter(|flow| flow.delivering_exporters().any(|exporter| exporter.sent > 0));
+        let finding = |flow: &SignalFlow| Finding {
+            symptom: Symptom::CountersLost,
+            signal: flow.signal,
+            exporter: None,
+            past: Past::Better,
+            since: now,
+            message: "the collector's counters can no longer be read".into(),
+        };
+        Self { findings: delivered.map(finding).collect(), needs_time: false }
+    }
+
     /// Keeps the time and the words of the findings that an earlier comparison of the same run had.
     pub(super) fn continue_from(&mut self, earlier: &Self) {
         for finding in &mut self.findings {
@@ -128,6 +146,11 @@ impl Share {
     pub fn at_least(exporter: &ExporterFlow) -> Option<Self> {
         let share = Self::of(exporter.finished(), exporter.received)?;
         (share >= Self::HALF || exporter.due >= exporter.received.div_ceil(2)).then_some(share)
+    }
+
+    /// Returns whether an exporter has certainly got half of this share.
+    fn is_reached_by(self, exporter: &ExporterFlow) -> bool {
+        exporter.finished() > 0 && exporter.finished() >= self.part_of(exporter.received) / 2
     }
 
     /// Returns whether an exporter has certainly got less than half of this share, and chance is not the reason.
@@ -224,33 +247,63 @@ impl<'a> SignalComparison<'a> {
     }
 
     fn compare_share(&mut self, exporter: &ExporterFlow, earlier: Option<&ExporterFlow>) {
+        if exporter.received == 0 && exporter.finished() == 0 {
+            return self.compare_idle(exporter, earlier);
+        }
         let is_young = self.is_younger_than(exporter.delay_seconds + SETTLING_SECONDS);
-        let may_be_pause = self.is_younger_than(exporter.delay_seconds + self.longest_pause());
         if is_young && exporter.failed > 0 {
             return self.wait();
         }
-        if exporter.received == 0 && exporter.finished() == 0 {
-            self.result.needs_time |= earlier.map_or(is_young, |earlier| earlier.sent > 0 && may_be_pause);
-            return;
-        }
-        let known = earlier.and_then(Share::at_least);
-        let expected = known.unwrap_or(Share::ALL);
-        if exporter.finished() > 0 && exporter.finished() >= expected.part_of(exporter.received) / 2 {
+        let share_before = earlier.and_then(Share::at_least);
+        let expected = share_before.unwrap_or(Share::ALL);
+        if expected.is_reached_by(exporter) {
             return;
         }
         // After an outage, the queue takes a while to drain.
         if is_young || exporter.trouble == Some(Trouble::Recovered) {
             return self.wait();
         }
+        if !expected.is_significant_for(exporter) && self.may_be_in_pause(exporter) {
+            return self.wait();
+        }
         if !expected.is_missed_by(exporter) {
-            self.result.needs_time |= may_be_pause && !expected.is_significant_for(exporter);
             return;
         }
         // A filter that passed little may pass nothing for a while.
-        let has_stopped = exporter.finished() == 0 && known.is_some_and(|share| share >= Share::HALF);
+        let has_stopped = exporter.finished() == 0 && share_before >= Some(Share::HALF);
         let symptom = if has_stopped { Symptom::NothingSent } else { Symptom::LessLeaves };
-        let past = if known.is_some() { Past::Better } else { Past::Unknown };
-        self.find(symptom, Some(exporter), past, self.describe(exporter, symptom, known));
+        let past = if share_before.is_some() { Past::Better } else { Past::Unknown };
+        self.find(symptom, Some(exporter), past, self.describe(exporter, symptom, share_before));
+    }
+
+    /// Compares an exporter that has got nothing so far.
+    fn compare_idle(&mut self, exporter: &ExporterFlow, earlier: Option<&ExporterFlow>) {
+        let Some(earlier) = earlier else {
+            if self.is_younger_than(exporter.delay_seconds + SETTLING_SECONDS) {
+                self.wait();
+            }
+            return;
+        };
+        if earlier.sent == 0 {
+            return;
+        }
+        if self.may_be_in_pause(exporter) {
+            return self.wait();
+        }
+        // If nothing arrives at all, the senders may have moved to other agents.
+        let others_get_items = self.period.signal(self.signal).is_some_and(|flow| flow.accepted > 0);
+        if others_get_items && self.has_other_intake() && earlier.received >= SIGNIFICANT_ITEMS {
+            self.compare_removed(&[earlier]);
+        }
+    }
+
+    fn may_be_in_pause(&self, exporter: &ExporterFlow) -> bool {
+        self.is_younger_than(exporter.delay_seconds + self.longest_pause())
+    }
+
+    fn has_other_intake(&self) -> bool {
+        let intake = |flow: &SignalFlow| flow.intake;
+        self.flow_before().map(intake) != self.period.signal(self.signal).map(intake)
     }
 
     fn describe(&self, exporter: &ExporterFlow, symptom: Symptom, before: Option<Share>) -> String {
@@ -298,14 +351,23 @@ impl<'a> SignalComparison<'a> {
     }
 
     fn compare_arrivals(&mut self, flow: &SignalFlow) {
+        let Some(before) = self.flow_before() else { return };
         // If the receivers are the same, the senders have decided to send less, or to send it elsewhere.
-        let Some(before) = self.flow_before().filter(|before| before.intake != flow.intake) else { return };
-        let Some(floor) = before.floor else { return };
-        let expected = floor.items.saturating_mul(self.period.seconds().into()) / u64::from(floor.seconds.max(1));
+        if !self.has_other_intake() {
+            return;
+        }
+        let (expected, patience) = match before.floor {
+            Some(Floor { seconds, items }) => {
+                (items.saturating_mul(self.period.seconds().into()) / u64::from(seconds.max(1)), self.longest_pause())
+            }
+            // Of irregular traffic, only a whole period without any item means something.
+            None if before.arrived() >= SIGNIFICANT_ITEMS && flow.arrived() == 0 => (before.arrived(), PERIOD_SECONDS),
+            None => return,
+        };
         if flow.arrived() > 0 && flow.arrived() >= expected / 3 {
             return;
         }
-        if self.is_younger_than(self.longest_pause()) {
+        if self.is_younger_than(patience) {
             return self.wait();
         }
         if expected < SIGNIFICANT_ITEMS {

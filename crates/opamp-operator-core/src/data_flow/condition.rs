@@ -1,25 +1,52 @@
 //! The condition `DataFlowing`. Each change costs a write, so it has no numbers, and outlasts a restart of the collector.
 
+use jiff::SignedDuration;
 use opamp::data_flow::{PERIOD_SECONDS, Period, Trouble, component_type};
 use opamp_operator_api::{condition::ConditionStatus, reasons::AgentReason};
 
-/// Returns the reason and the message for a report. `None` if the previous ones stay, because the run is too young.
-#[must_use]
-pub fn condition(period: Option<&Period>, previous: Option<AgentReason>) -> Option<(AgentReason, String)> {
-    let Some(period) = period else {
-        return Some((AgentReason::NoCounters, "the agent cannot read the counters of its collector".into()));
-    };
-    if let Some(loss) = loss(period) {
-        return Some(loss);
+use super::FlowFacts;
+
+/// Data that comes once in ten minutes must not cost two writes each time.
+const LONGEST_QUIET_TIME: SignedDuration = SignedDuration::from_hours(1);
+
+/// Returns the reason after a report. `None` while the first run is too young to tell. `quiet_time` is the time since a
+/// report has last shown that items leave.
+pub(super) fn next_reason(
+    period: Option<&Period>,
+    previous: Option<AgentReason>,
+    quiet_time: SignedDuration,
+) -> Option<AgentReason> {
+    let Some(period) = period else { return Some(AgentReason::NoCounters) };
+    if let Some((reason, _)) = loss(period) {
+        return Some(reason);
     }
-    if period.exporters().any(|exporter| exporter.sent > 0) {
-        return Some((AgentReason::Flowing, String::new()));
+    if period.has_sent_items() {
+        return Some(AgentReason::Flowing);
     }
-    // A fault of the previous run says nothing about this one.
-    if period.age_seconds < PERIOD_SECONDS && previous.is_none_or(|reason| reason == AgentReason::Flowing) {
-        return None;
+    match previous {
+        Some(AgentReason::Flowing) if quiet_time < LONGEST_QUIET_TIME => previous,
+        None if period.age_seconds < PERIOD_SECONDS => None,
+        Some(_) | None => Some(AgentReason::NoTraffic),
     }
-    Some((AgentReason::NoTraffic, "no exporter has sent anything lately".into()))
+}
+
+impl FlowFacts {
+    /// Returns the reason and the message of the condition. `known` are those that the agent's object has.
+    #[must_use]
+    pub fn condition(&self, known: Option<(AgentReason, String)>) -> Option<(AgentReason, String)> {
+        let reason = match (self.reason, &known) {
+            (Some(reason), _) => reason,
+            // A fault of an earlier run says nothing about this one.
+            (None, Some((reason, _))) if is_loss(*reason) && self.reported_at.is_some() => AgentReason::NoTraffic,
+            (None, _) => return known,
+        };
+        let message = match reason {
+            AgentReason::NoCounters => "the agent cannot read the counters of its collector".into(),
+            AgentReason::NoTraffic => "no exporter has sent anything lately".into(),
+            _ => self.period.as_ref().and_then(loss).map(|(_, message)| message).unwrap_or_default(),
+        };
+        Some((reason, message))
+    }
 }
 
 pub(super) fn is_loss(reason: AgentReason) -> bool {

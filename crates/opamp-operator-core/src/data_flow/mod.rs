@@ -9,7 +9,7 @@
 //! | How much data passes a fleet? | the leader | [`throughput`] |
 
 pub mod comparison;
-pub mod condition;
+mod condition;
 #[cfg(test)]
 mod tests;
 pub mod throughput;
@@ -20,7 +20,7 @@ use opamp::data_flow::{Period, Signal};
 use opamp_operator_api::reasons::AgentReason;
 use serde::{Deserialize, Serialize};
 
-use self::comparison::Comparison;
+use self::comparison::{Comparison, Finding};
 use crate::agent_facts::{AgentFacts, wire};
 
 /// What the leader knows about the data of an agent that reports its counters.
@@ -41,8 +41,8 @@ pub struct FlowFacts {
 
 /// What the counters say about the revision that an agent has now.
 pub enum Measurement<'a> {
-    /// The agent reports no counters.
-    Unavailable,
+    /// The agent reports no counters. If it did so before the update, there are findings about that.
+    Unavailable(&'a [Finding]),
     /// It has not reported them since it has applied the revision.
     Awaited,
     /// It has.
@@ -74,11 +74,11 @@ impl AgentFacts {
     /// Returns what the counters say about the agent's revision.
     #[must_use]
     pub fn measurement(&self) -> Measurement<'_> {
-        let Some(flow) = &self.flow else { return Measurement::Unavailable };
+        let Some(flow) = &self.flow else { return Measurement::Unavailable(&[]) };
         let is_recent = self.revision.as_ref().is_some_and(|revision| Some(revision.since) <= flow.reported_at);
         match (&flow.period, &flow.comparison) {
             (Some(period), Some(comparison)) if is_recent => Measurement::Taken(period, comparison),
-            (None, Some(_)) if is_recent => Measurement::Unavailable,
+            (None, Some(comparison)) if is_recent => Measurement::Unavailable(&comparison.findings),
             (_, _) => Measurement::Awaited,
         }
     }

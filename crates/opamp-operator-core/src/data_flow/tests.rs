@@ -1,4 +1,4 @@
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use opamp::data_flow::Period;
 use opamp_operator_api::reasons::AgentReason::{
     ExporterFailing, Flowing, NoCounters, NoTraffic, NothingExported, ReceiverRefusing,
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     comparison::{Comparison, Symptom},
-    condition::condition,
+    condition::next_reason,
 };
 
 /// Returns a period in which all spans of the exporters have arrived at one receiver.
@@ -90,17 +90,41 @@ fn condition_outlasts_a_restart_but_a_fault_does_not() {
     let idle = json!([exporter(0, 0, 0)]);
     let mut refusing = period(20, &idle);
     refusing.signals[0].trouble = Some(opamp::data_flow::Trouble::Failing);
-    for (case, period, previous, expected) in [
-        ("items leave", Some(period(3, &json!([exporter(9, 0, 9)]))), Some(NoTraffic), Some(Flowing)),
-        ("a new run", Some(period(299, &idle)), Some(Flowing), None),
-        ("the first run", Some(period(299, &idle)), None, None),
-        ("a new run after a fault", Some(period(3, &idle)), Some(ExporterFailing), Some(NoTraffic)),
-        ("five quiet minutes", Some(period(300, &idle)), Some(Flowing), Some(NoTraffic)),
-        ("a filter passes nothing", Some(period(300, &json!([exporter(9, 9, 0)]))), Some(Flowing), Some(NoTraffic)),
-        ("nop", Some(period(3, &json!([with(exporter(9, 0, 0), "name", "nop")]))), None, Some(NothingExported)),
-        ("refusals", Some(refusing), Some(Flowing), Some(ReceiverRefusing)),
-        ("no counters", None, Some(Flowing), Some(NoCounters)),
+    let nop = json!([with(exporter(9, 0, 0), "name", "nop")]);
+    for (case, period, previous, quiet_minutes, expected) in [
+        ("items leave", Some(period(3, &json!([exporter(9, 0, 9)]))), Some(NoTraffic), 0, Some(Flowing)),
+        ("the first run", Some(period(299, &idle)), None, 4, None),
+        ("an idle first run", Some(period(300, &idle)), None, 5, Some(NoTraffic)),
+        ("a new run", Some(period(3, &idle)), Some(Flowing), 0, Some(Flowing)),
+        ("a new run after a fault", Some(period(3, &idle)), Some(ExporterFailing), 0, Some(NoTraffic)),
+        ("a pause", Some(period(9_000, &idle)), Some(Flowing), 59, Some(Flowing)),
+        ("a quiet hour", Some(period(9_000, &idle)), Some(Flowing), 60, Some(NoTraffic)),
+        ("nop", Some(period(3, &nop)), None, 0, Some(NothingExported)),
+        ("refusals", Some(refusing), Some(Flowing), 0, Some(ReceiverRefusing)),
+        ("no counters", None, Some(Flowing), 0, Some(NoCounters)),
     ] {
-        assert_eq!(condition(period.as_ref(), previous).map(|(reason, _)| reason), expected, "{case}");
+        assert_eq!(
+            next_reason(period.as_ref(), previous, SignedDuration::from_mins(quiet_minutes)),
+            expected,
+            "{case}"
+        );
+    }
+}
+
+#[test]
+fn silence_counts_only_if_the_update_has_changed_the_receivers() {
+    let mut before = period(300, &json!([exporter(900, 900, 900), with(exporter(900, 900, 900), "name", "other")]));
+    let one_is_idle = json!([with(exporter(900, 900, 900), "name", "other"), exporter(0, 0, 0)]);
+    let both_are_idle = json!([with(exporter(0, 0, 0), "name", "other"), exporter(0, 0, 0)]);
+    for (case, intake, now, expected) in [
+        ("one receiver is quiet", 0, period(60, &one_is_idle), (None, false)),
+        ("a pipeline has lost it", 1, period(60, &one_is_idle), (Some(Symptom::ExporterRemoved), false)),
+        ("the senders have stopped", 0, period(300, &both_are_idle), (None, false)),
+        ("irregular traffic may still come", 1, period(299, &both_are_idle), (None, true)),
+        ("it has not", 1, period(300, &both_are_idle), (Some(Symptom::LessArrives), false)),
+    ] {
+        before.signals[0].intake = intake;
+        let found = Comparison::of(&now, Some(&before), Timestamp::MIN);
+        assert_eq!((found.findings.first().map(|it| it.symptom), found.needs_time), expected, "{case}");
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use opamp::data_flow::{Period, Report, Signal, SignalFlow};
 
-use super::{FlowFacts, Measurement, comparison::Comparison, condition::condition};
+use super::{FlowFacts, Measurement, comparison::Comparison, condition::next_reason};
 use crate::{agent_facts::AgentFacts, rollout::progress::OfferProgress};
 
 /// The leader gets new numbers no more often, unless they change a result. An agent reports at least every 30 s.
@@ -22,6 +22,8 @@ pub struct FlowTracker {
     baseline: Option<RevisionPeriod>,
     /// The attempt to which [`FlowFacts::arrivals_before`] belongs.
     attempt: Option<i64>,
+    /// When a report last showed that items have left, or else when the first one came.
+    active_at: Option<Timestamp>,
 }
 
 /// A period, and the short hash of the revision that the agent had applied.
@@ -55,11 +57,12 @@ impl FlowTracker {
         let revision = applied.map(|revision| Arc::clone(&revision.hash));
         self.follow_good_revision(fleet.good_revision);
 
-        let has_update = revision.is_some() && revision.as_deref() != fleet.good_revision;
-        let before = if has_update { self.period_before(report.before) } else { None };
-        let comparison = match &report.current {
-            Some(period) if has_update => Some(compare(period, before.as_deref(), agent, now)),
-            Some(_) | None => applied.map(|_| Comparison::default()),
+        let is_on_trial = revision.is_some() && revision.as_deref() != fleet.good_revision;
+        let before = if is_on_trial { self.period_before(report.before) } else { None };
+        let comparison = if is_on_trial {
+            Some(compare(report.current.as_ref(), before.as_deref(), agent, now))
+        } else {
+            applied.map(|_| Comparison::default())
         };
         let mut arrivals_before = previous.arrivals_before;
         if self.attempt != Some(fleet.attempt)
@@ -72,7 +75,8 @@ impl FlowTracker {
         self.latest = report.current.clone().map(|period| RevisionPeriod { revision, period: Arc::new(period) });
         self.follow_good_revision(fleet.good_revision);
 
-        let reason = condition(report.current.as_ref(), previous.reason).map(|(reason, _)| reason).or(previous.reason);
+        let reason =
+            next_reason(report.current.as_ref(), previous.reason, self.quiet_time(report.current.as_ref(), now));
         let next = FlowFacts { reported_at: Some(now), reason, period: report.current, comparison, arrivals_before };
         is_news(&next, previous, agent, now).then_some(next)
     }
@@ -84,6 +88,13 @@ impl FlowTracker {
         let is_shared = latest.map(Arc::as_ptr) == baseline.map(Arc::as_ptr);
         let distinct = if is_shared { [latest, None] } else { [latest, baseline] };
         size_of::<Self>() + distinct.into_iter().flatten().map(|period| period.memory_bytes()).sum::<usize>()
+    }
+
+    fn quiet_time(&mut self, period: Option<&Period>, now: Timestamp) -> SignedDuration {
+        if period.is_some_and(Period::has_sent_items) {
+            self.active_at = Some(now);
+        }
+        now.duration_since(*self.active_at.get_or_insert(now))
     }
 
     /// Makes the latest period the baseline if its revision is good. It may have become so after the report.
@@ -109,7 +120,8 @@ impl FlowTracker {
     }
 }
 
-fn compare(period: &Period, before: Option<&Period>, agent: &AgentFacts, now: Timestamp) -> Comparison {
+fn compare(period: Option<&Period>, before: Option<&Period>, agent: &AgentFacts, now: Timestamp) -> Comparison {
+    let Some(period) = period else { return Comparison::without_counters(before, now) };
     let mut comparison = Comparison::of(period, before, now);
     if let Measurement::Taken(last, earlier) = agent.measurement()
         && last.run == period.run

@@ -82,7 +82,10 @@ impl<'a> DataCheck<'a> {
     /// Returns the verdict of an agent that has been running the update since this time.
     pub fn verdict<'f>(&self, agent: &'f AgentFacts, since: Timestamp) -> DataVerdict<'f> {
         let (period, comparison) = match agent.measurement() {
-            Measurement::Unavailable => return DataVerdict::NoCounters,
+            Measurement::Unavailable(findings) => {
+                let held = findings.iter().find_map(|finding| self.hold(change_of(finding.signal), finding));
+                return held.unwrap_or(DataVerdict::NoCounters);
+            }
             Measurement::Awaited => {
                 let deadline = after(since.max(self.leading_since), REPORT_DEADLINE);
                 return self.measuring_until(deadline).unwrap_or(DataVerdict::NoCounters);
@@ -98,11 +101,7 @@ impl<'a> DataCheck<'a> {
         {
             return measuring;
         }
-        if period.exporters().any(|exporter| exporter.sent > 0) {
-            DataVerdict::Flowing
-        } else {
-            DataVerdict::NoEvidence
-        }
+        if period.has_sent_items() { DataVerdict::Flowing } else { DataVerdict::NoEvidence }
     }
 
     /// Returns `None` if the finding does not stand in the way of the update.
@@ -112,7 +111,7 @@ impl<'a> DataCheck<'a> {
             Symptom::Failing | Symptom::Stalled | Symptom::NothingSent | Symptom::Refusing => {
                 self.judge_trouble(finding)
             }
-            Symptom::ExporterRemoved => self.hold(change_of(finding.signal), finding),
+            Symptom::ExporterRemoved | Symptom::CountersLost => self.hold(change_of(finding.signal), finding),
             Symptom::LessLeaves => self.judge_share(finding, period),
             Symptom::LessArrives => self.judge_arrivals(finding),
         }
@@ -184,6 +183,7 @@ impl<'a> Failure<'a> {
             Symptom::Discarded
             | Symptom::NothingSent
             | Symptom::ExporterRemoved
+            | Symptom::CountersLost
             | Symptom::LessLeaves
             | Symptom::LessArrives => AgentReason::NothingExported,
         };

@@ -37,8 +37,9 @@ impl DataResults {
             DataVerdict::Lost(_) => self.lost += 1,
             DataVerdict::Held(loss, finding) => {
                 self.held += 1;
-                let is_new = self.losses.insert(loss);
-                if self.example.is_none() || is_new && loss == AcceptedLoss::Outage {
+                let is_first_of_its_kind = self.losses.insert(loss);
+                let is_first_outage = is_first_of_its_kind && loss == AcceptedLoss::Outage;
+                if self.example.is_none() || is_first_outage {
                     let name =
                         agent.attributes.get("host.name").map_or_else(|| format!("agent {}", agent.uid), String::from);
                     self.example = Some((loss, format!("on {name}, {}", finding.message)));
@@ -49,14 +50,19 @@ impl DataResults {
 
     /// Returns why the step waits, if `failed` other agents leave too little of what it tolerates.
     pub fn obstacle(&self, failed: i64, tolerated: i64) -> Option<FleetReason> {
-        let (loss, _) = self.example.as_ref().filter(|_| failed + self.held > tolerated)?;
+        if failed + self.held <= tolerated {
+            return None;
+        }
+        let (loss, _) = self.example.as_ref()?;
         Some(if *loss == AcceptedLoss::Outage { FleetReason::BackendDown } else { FleetReason::DataChanged })
     }
 
     /// Returns `status.rollout.dataFlow`. `None` while no agent runs the update.
     pub fn status(&self, failed: i64, tolerated: i64, accepted: &[AcceptedLoss]) -> Option<DataFlowStatus> {
+        if self.lost > 0 && failed > tolerated {
+            return Some(DataFlowStatus { result: DataFlowResult::Lost, message: String::new() });
+        }
         let result = match self.obstacle(failed, tolerated) {
-            _ if self.lost > 0 && failed > tolerated => DataFlowResult::Lost,
             Some(FleetReason::BackendDown) => DataFlowResult::BackendDown,
             Some(_) => DataFlowResult::Changed,
             None if !accepted.is_empty() => DataFlowResult::Accepted,

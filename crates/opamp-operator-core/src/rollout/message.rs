@@ -59,7 +59,7 @@ pub fn message(reason: FleetReason, fleet: &AgentFleet, status: &AgentFleetStatu
                 .into()
         }
         FleetReason::RolledBack | FleetReason::RolloutHalted | FleetReason::RolloutAborted => story.stopped(reason),
-        FleetReason::Completed => format!("{} is offered to all members{}", story.revision(), story.unchecked_data()),
+        FleetReason::Completed => format!("{} is offered to all members{}", story.revision(), story.remark_on_data()),
         _ => story.progress(),
     }
 }
@@ -150,7 +150,11 @@ impl<'a> Story<'a> {
         format!("{}; so {} waits in step {step}. To go on now: {command}", cause.unwrap_or_default(), self.revision())
     }
 
-    fn unchecked_data(&self) -> &'static str {
+    fn remark_on_data(&self) -> &'static str {
+        // The fleet stays ready, because the cause may be a backend.
+        if self.status.agents.as_ref().is_some_and(|agents| agents.losing_data.is_some()) {
+            return "; agents lose data, and their condition DataFlowing says where";
+        }
         if self.query(QueryResult::Passed).is_some() {
             return "";
         }

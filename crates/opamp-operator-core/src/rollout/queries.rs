@@ -16,11 +16,11 @@ use crate::agent_facts::AgentFacts;
 /// The time between two rounds of a fleet's queries.
 pub const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// One value outside of the bounds may be a scrape that was missed.
-const BREACHES_TO_FAIL: u32 = 3;
+/// A breach must last for the query's delay, but at most this long. A shorter one may be a single scrape.
+const LONGEST_BREACH: Duration = Duration::from_secs(60);
 
 /// An older answer passes no step. A round of eight slow queries fits.
-const ANSWER_LIFETIME: Duration = Duration::from_secs(30);
+const ANSWER_LIFETIME: Duration = Duration::from_secs(60);
 
 /// How many agents a placeholder names.
 const SAMPLE_SIZE: usize = 100;
@@ -36,13 +36,13 @@ const NOBODY: &str = "no-such-agent";
 pub struct Question {
     /// The text with the agents in it, or why there is none.
     pub text: Result<String, String>,
-    topic: Topic,
+    subject: Subject,
     asked_at: Timestamp,
 }
 
 /// An answer counts only for the same query in the same step.
 #[derive(Clone, Debug, PartialEq)]
-struct Topic {
+struct Subject {
     query: RolloutQuery,
     attempt: String,
     step: usize,
@@ -51,11 +51,13 @@ struct Topic {
 /// The last answer to one query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Answer {
-    topic: Topic,
+    subject: Subject,
+    /// When the agents in the question were chosen.
     asked_at: Timestamp,
+    answered_at: Timestamp,
     outcome: Outcome,
-    /// How many answers were outside of the bounds since the last one within them.
-    breaches: u32,
+    /// When the first answer came that was outside of the bounds, unless one within them has followed.
+    breached_at: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -83,10 +85,12 @@ pub fn questions(fleet: &AgentFleet, affected: &[AffectedAgent], now: Timestamp)
     let ask = |query: &RolloutQuery| {
         let settled = updated.iter().filter(|(_, since)| after(*since, delay(query)) <= now);
         let settled: Vec<_> = settled.map(|(agent, _)| *agent).take(SAMPLE_SIZE).collect();
-        settled.first()?;
+        if settled.is_empty() {
+            return None;
+        }
         Some(Question {
             text: fill_in(&query.query, &settled, &current),
-            topic: Topic::of(query, rollout),
+            subject: Subject::of(query, rollout),
             asked_at: now,
         })
     };
@@ -120,14 +124,15 @@ pub(super) fn query_status(
     since: Timestamp,
     now: Timestamp,
 ) -> QueryStatus {
-    let topic = Topic::of(query, rollout);
+    let subject = Subject::of(query, rollout);
     let status = |result, message: &str| QueryStatus { name: query.name.clone(), result, message: message.into() };
-    let Some(answer) = answers.iter().find(|answer| answer.topic == topic) else {
+    let Some(answer) = answers.iter().find(|answer| answer.subject == subject) else {
         return status(QueryResult::Pending, "");
     };
-    let covers_step = after(since, delay(query)) <= answer.asked_at && now < after(answer.asked_at, ANSWER_LIFETIME);
+    let covers_step = after(since, delay(query)) <= answer.asked_at && now < after(answer.answered_at, ANSWER_LIFETIME);
+    let is_confirmed = |breached_at| after(breached_at, delay(query).min(LONGEST_BREACH)) <= answer.answered_at;
     match &answer.outcome {
-        Outcome::Outside(value) if answer.breaches >= BREACHES_TO_FAIL => status(QueryResult::Failed, value),
+        Outcome::Outside(value) if answer.breached_at.is_some_and(is_confirmed) => status(QueryResult::Failed, value),
         Outcome::NoData(cause) => status(QueryResult::NoData, cause),
         Outcome::Within if covers_step => status(QueryResult::Passed, ""),
         Outcome::Within | Outcome::Outside(_) => status(QueryResult::Pending, ""),
@@ -138,19 +143,19 @@ impl Question {
     /// Returns the answer for the values of all series, or for the reason why there are none. `earlier` are the
     /// fleet's answers of the last round.
     #[must_use]
-    pub fn answer(self, values: Result<Vec<f64>, String>, earlier: &[Answer]) -> Answer {
-        let outcome = values.map_or_else(Outcome::NoData, |values| Outcome::of(&values, &self.topic.query));
-        let before = earlier.iter().find(|answer| answer.topic == self.topic).map_or(0, |answer| answer.breaches);
-        let breaches = match outcome {
-            Outcome::Within => 0,
-            Outcome::Outside(_) => before.saturating_add(1),
+    pub fn answer(self, values: Result<Vec<f64>, String>, earlier: &[Answer], now: Timestamp) -> Answer {
+        let outcome = values.map_or_else(Outcome::NoData, |values| Outcome::of(&values, &self.subject.query));
+        let before = earlier.iter().find(|answer| answer.subject == self.subject).and_then(|answer| answer.breached_at);
+        let breached_at = match outcome {
+            Outcome::Within => None,
+            Outcome::Outside(_) => before.or(Some(now)),
             Outcome::NoData(_) => before,
         };
-        Answer { topic: self.topic, asked_at: self.asked_at, outcome, breaches }
+        Answer { subject: self.subject, asked_at: self.asked_at, answered_at: now, outcome, breached_at }
     }
 }
 
-impl Topic {
+impl Subject {
     fn of(query: &RolloutQuery, rollout: &RolloutStatus) -> Self {
         Self { query: query.clone(), attempt: rollout.attempt.clone(), step: rollout.step }
     }
@@ -158,14 +163,17 @@ impl Topic {
 
 impl Outcome {
     fn of(values: &[f64], query: &RolloutQuery) -> Self {
-        for (bound, side, is_beyond) in
-            [(&query.min, "below", f64::lt as fn(&f64, &f64) -> bool), (&query.max, "above", f64::gt)]
+        // The schema admits only numbers.
+        let number = |bound: &Option<String>| bound.as_ref()?.parse::<f64>().ok();
+        if let Some(min) = number(&query.min)
+            && let Some(value) = values.iter().find(|value| **value < min)
         {
-            let Some(text) = bound else { continue };
-            let Ok(bound) = text.parse() else { return Self::NoData(format!("the bound {text} is not a number")) };
-            if let Some(value) = values.iter().find(|value| is_beyond(value, &bound)) {
-                return Self::Outside(format!("{value:.3} is {side} {text}"));
-            }
+            return Self::Outside(format!("{value:.3} is below {min}"));
+        }
+        if let Some(max) = number(&query.max)
+            && let Some(value) = values.iter().find(|value| **value > max)
+        {
+            return Self::Outside(format!("{value:.3} is above {max}"));
         }
         if values.is_empty() {
             return Self::NoData("the answer has no series".into());

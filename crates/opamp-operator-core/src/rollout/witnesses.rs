@@ -86,9 +86,10 @@ impl<'a> Witnesses<'a> {
                 witnesses.silent += 1;
                 continue;
             }
-            let (true, Measurement::Taken(period, comparison)) = (agent.is_connected(), agent.measurement()) else {
+            if !agent.is_connected() {
                 continue;
-            };
+            }
+            let Measurement::Taken(period, comparison) = agent.measurement() else { continue };
             witnesses.add_traffic(agent, period, &comparison.findings, update);
             if is_peer && peers < SAMPLE_SIZE {
                 peers += 1;
@@ -129,7 +130,7 @@ impl<'a> Witnesses<'a> {
             let now = period.signal(signal).map_or(0, |flow| flow.per_minute);
             let change = i128::from(now) - i128::from(before);
             if findings.iter().any(|finding| finding.symptom == Symptom::LessArrives && finding.signal == signal) {
-                traffic.deficit -= change;
+                traffic.deficit -= change.min(0);
                 continue;
             }
             traffic.changes.push(change);
@@ -213,10 +214,16 @@ fn add_exporters<'a>(
     }
 }
 
-/// If the update has given the exporter another name, any exporter of the signal stands in for it.
+/// If the update has given the exporter another name, any exporter of the signal stands in for it. It also does if too few
+/// agents know the name, because one could have made it up.
 fn testimony<'t>(topics: &'t HashMap<Topic<'t>, Testimony>, finding: &'t Finding) -> Option<&'t Testimony> {
-    let any_exporter = || finding.exporter.as_ref().and_then(|_| topics.get(&Topic::AnyExporter(finding.signal)));
-    topics.get(&topic(finding)).or_else(any_exporter)
+    let exact = topics.get(&topic(finding));
+    if finding.exporter.is_none() {
+        return exact;
+    }
+    let any = topics.get(&Topic::AnyExporter(finding.signal));
+    let has_quorum = |testimony: Option<&Testimony>| testimony.is_some_and(|testimony| testimony.agents() >= QUORUM);
+    if has_quorum(any) && !has_quorum(exact) { any } else { exact.or(any) }
 }
 
 fn topic(finding: &Finding) -> Topic<'_> {

@@ -67,10 +67,8 @@ pub fn routes(config: &Value, executable: &Path, hasher: &impl BuildHasher) -> R
     let signals: BTreeSet<_> = graph.pipelines.iter().map(|pipeline| pipeline.signal).collect();
     let routes_of = |signal| {
         let exporters = graph.exporters(signal).take(EXPORTERS_LIMIT);
-        SignalRoutes {
-            intake: graph.intake(signal, executable, hasher),
-            exporters: exporters.map(|name| (name.into(), graph.route(signal, name))).collect(),
-        }
+        let exporters = exporters.map(|name| (name.into(), graph.route(signal, name))).collect();
+        SignalRoutes { intake: graph.intake(signal, &exporters, executable, hasher), exporters }
     };
     signals.into_iter().map(|signal| (signal, routes_of(signal))).collect()
 }
@@ -137,13 +135,21 @@ impl<'a> Graph<'a> {
         self.sources.get(exporter).into_iter().flatten().map(|number| &self.pipelines[*number])
     }
 
-    fn intake(&self, signal: Signal, executable: &Path, hasher: &impl BuildHasher) -> u32 {
+    fn intake(
+        &self,
+        signal: Signal,
+        exporters: &BTreeMap<String, Route>,
+        executable: &Path,
+        hasher: &impl BuildHasher,
+    ) -> u32 {
         let pipelines = self.pipelines.iter().filter(|pipeline| pipeline.signal == signal);
         let receivers: BTreeSet<_> = pipelines.flat_map(|pipeline| &pipeline.receivers).collect();
         let mut state = hasher.build_hasher();
         for name in receivers.into_iter().filter(|name| !self.is_connector(name)) {
             (name, &self.config["receivers"][name]).hash(&mut state);
         }
+        // A pipeline can lose a receiver that another one keeps. The names of the exporters do not matter.
+        exporters.values().map(|route| &route.receivers).collect::<BTreeSet<_>>().hash(&mut state);
         // Receivers use extensions to authenticate clients, and to find what they scrape.
         (&self.config["extensions"], &self.config["service"]["extensions"], executable).hash(&mut state);
         u32::try_from(state.finish() >> 32).unwrap_or_default()
@@ -213,6 +219,7 @@ service:
             ("a processor", CONFIG.replace("10s", "5s"), "otelcol", [false, false]),
             ("a port", CONFIG.replace("port: 1", "port: 2"), "otelcol", [true, false]),
             ("a removed receiver", CONFIG.replace(", hostmetrics]", "]"), "otelcol", [false, true]),
+            ("another way", CONFIG.replace("exporters: [zipkin]", "exporters: [forward]"), "otelcol", [true, false]),
             ("an extension", format!("{CONFIG}extensions: {{oidc: {{}}}}"), "otelcol", [true, true]),
             ("a package", CONFIG.into(), "newer", [true, true]),
         ] {

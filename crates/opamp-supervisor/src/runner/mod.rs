@@ -214,7 +214,7 @@ impl<'a> Runner<'a> {
             self.give_up_default_reader(&release, launch)
         } else {
             // A trial has been validated.
-            trial.is_none() && self.host.validate(launch).await.is_err() && self.give_up_counters(&release).await
+            trial.is_none() && self.give_up_counters(&release, launch).await
         };
         match trial {
             Some(attempt) if can_start => self.attempt(attempt).await,
@@ -238,13 +238,17 @@ impl<'a> Runner<'a> {
 
     /// Reads no counters from now on, if a release that is invalid becomes valid that way. An old collector does not know
     /// the settings of the reader, and a small one may not expand variables.
-    async fn give_up_counters(&mut self, release: &Release) -> bool {
+    async fn give_up_counters(&mut self, release: &Release, failed: &Launch) -> bool {
         if self.data_flow.is_none() {
             return false;
         }
         let readers = AddedReaders { serves_counters: false, ..self.added_readers() };
         let Ok(Some(prepared)) = self.host.prepare(release, self.client.instance_uid(), readers) else { return false };
         if self.host.validate(&prepared.launch).await.is_err() {
+            return false;
+        }
+        // The failure may have had another cause, which has passed.
+        if self.host.validate(failed).await.is_ok() {
             return false;
         }
         tracing::warn!("The collector refuses the reader for its counters, so rollouts cannot check its data");
@@ -307,7 +311,7 @@ impl<'a> Runner<'a> {
             Some(AgentPhase::Starting | AgentPhase::Reloading) => self.schedule.begin_trial(attempt),
             Some(AgentPhase::Troubled | AgentPhase::Refusing) | None => {
                 if let Err(reason) = self.host.validate(&launch).await {
-                    if self.give_up_counters(&attempt.release).await {
+                    if self.give_up_counters(&attempt.release, &launch).await {
                         return Box::pin(self.attempt(attempt)).await;
                     }
                     return self.schedule.refuse(attempt.change, reason, Instant::now());

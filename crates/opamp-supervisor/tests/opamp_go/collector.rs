@@ -152,6 +152,17 @@ fn own_metrics_do_not_take_the_default_port_from_another_process() {
 }
 
 #[test]
+fn a_collector_that_refuses_the_reader_for_its_counters_runs_without_it() {
+    let mut site = Site::new();
+    site.machine.file["agent"]["validate"] = json!(["sh", "-c", "! grep -q OPAMP_COUNTERS_PORT {config}"]);
+    let _supervisor = site.machine.connect(&site.server);
+
+    site.apply(&site.config("first")).unwrap();
+
+    assert_eq!(site.route(), "first");
+}
+
+#[test]
 fn a_local_file_that_cannot_run_alone_does_not_fail_the_offers_before_the_configuration() {
     let mut site = Site::new();
     let part = site.machine.write("local.yaml", "processors: {batch: {}}");

@@ -28,6 +28,9 @@ const RECENT_SECONDS: u32 = 20;
 /// How long an item may take to reach its backend without any delay on purpose, in seconds.
 const TRANSIT_SECONDS: u32 = 5;
 
+/// Fewer items do not show whether there is a filter.
+const TELLING_ITEMS: u64 = 20;
+
 /// The lengths that a [`Floor`] can have.
 const STRETCHES: [u32; 8] = [4, 8, 12, 16, 24, 32, 48, Floor::LONGEST];
 
@@ -256,7 +259,8 @@ impl ExporterMeter {
     /// filter explains why it sends nothing now.
     fn has_stopped_passing_items(&self, age: u32) -> bool {
         let Some(sent_at) = self.sent.changed_at() else { return false };
-        let has_passed_most = self.sent.latest() >= self.received.at(self.due_at(sent_at)) / 10 * 9;
+        let were_due = self.received.at(self.due_at(sent_at));
+        let has_passed_most = were_due >= TELLING_ITEMS && self.sent.latest() >= were_due / 10 * 9;
         has_passed_most && self.received.at(self.due_at(age)) > self.received.at(sent_at)
     }
 

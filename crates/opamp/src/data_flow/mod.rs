@@ -170,6 +170,7 @@ impl Report {
         for exporter in self.periods().flat_map(|period| &mut period.signals).flat_map(|flow| &mut flow.exporters) {
             exporter.name = shorten(&rename(&exporter.name).replace(char::is_control, " "), NAME_LIMIT).into();
         }
+        self.periods().for_each(Period::limit);
     }
 
     fn periods(&mut self) -> impl Iterator<Item = &mut Period> {
@@ -195,6 +196,12 @@ impl Period {
         self.signals.iter().flat_map(|flow| &flow.exporters)
     }
 
+    /// Returns whether any exporter has sent an item in the period.
+    #[must_use]
+    pub fn has_sent_items(&self) -> bool {
+        self.exporters().any(|exporter| exporter.sent > 0)
+    }
+
     /// Returns how many of these items are in an average minute of the period.
     #[must_use]
     pub fn per_minute(&self, items: u64) -> u64 {
@@ -214,6 +221,9 @@ impl Period {
         self.signals.shrink_to_fit();
         for flow in &mut self.signals {
             flow.floor.take_if(|floor| floor.seconds == 0 || floor.seconds > Floor::LONGEST);
+            // An agent must not speak twice about one exporter.
+            flow.exporters.sort_by(|one, other| one.name.cmp(&other.name));
+            flow.exporters.dedup_by(|one, other| one.name == other.name);
             flow.exporters.truncate(EXPORTERS_LIMIT);
             flow.exporters.shrink_to_fit();
             for exporter in &mut flow.exporters {

@@ -72,7 +72,7 @@ fn fault_is_a_trouble_after_ten_seconds_and_is_remembered_for_a_minute() {
 #[test]
 fn exporter_is_in_trouble_only_if_it_loses_or_holds_items() {
     let without_queue = |sent| ExporterReading { sent, ..ExporterReading::default() };
-    let cases: [(&str, &dyn Fn(u64) -> ExporterReading, _); 8] = [
+    let cases: [(&str, &dyn Fn(u64) -> ExporterReading, _); 9] = [
         ("a busy queue", &|age| queued(10 * age, 0, 7), None),
         ("a queue that batches", &|_| ExporterReading { queue_delay_seconds: 60, ..queued(0, 0, 7) }, None),
         ("a tenth fails", &|age| queued(9 * age, age, 0), None),
@@ -80,6 +80,7 @@ fn exporter_is_in_trouble_only_if_it_loses_or_holds_items() {
         ("the only burst has failed", &|_| queued(0, 100, 0), Some(Trouble::Failing)),
         ("a filter drops everything", &|_| queued(0, 0, 0), None),
         ("it stops, and has no queue", &|age| without_queue(10 * age.min(20)), Some(Trouble::Stalled)),
+        ("a filter has passed the first items", &|_| without_queue(1), None),
         ("a filter has passed little", &|age| without_queue(age.min(20)), None),
     ];
     for (case, exporter, expected) in cases {
@@ -123,15 +124,18 @@ fn largest_report_of_a_meter_can_be_decoded() {
 
 #[test]
 fn hostile_report_is_cut_to_the_limits() {
-    let exporters = vec![json!({"name": format!("a\n{}", "b".repeat(99)), "delaySeconds": 9_999}); 20];
+    let exporter = |number| json!({"name": format!("a\n{}{number}", "b".repeat(99)), "delaySeconds": 9_999});
+    let exporters: Vec<_> = (0..20).map(exporter).collect();
     let signal = json!({"signal": "spans", "floor": {"seconds": 0, "items": 1}, "exporters": exporters});
     let message = |data: String| CustomMessage { data: data.into(), ..Report::default().encode() };
 
     let mut report = Report::decode(&message(json!({"current": {"signals": [signal, signal]}}).to_string())).unwrap();
     report.rename_exporters(str::to_owned);
 
-    let [flow] = &report.current.unwrap().signals[..] else { panic!("a signal is there twice") };
+    let [flow] = &report.current.clone().unwrap().signals[..] else { panic!("a signal is there twice") };
     assert_eq!((flow.floor, flow.exporters.len(), flow.exporters[0].delay_seconds), (None, 16, 300));
     assert_eq!((flow.exporters[0].name.len(), &flow.exporters[0].name[..3]), (64, "a b"));
+    report.rename_exporters(|_| "[redacted]".into());
+    assert_eq!(report.current.unwrap().exporters().count(), 1);
     assert_eq!(Report::decode(&message(format!("{{}}{}", " ".repeat(32 << 10)))), None);
 }

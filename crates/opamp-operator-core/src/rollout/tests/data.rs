@@ -101,7 +101,7 @@ impl Collector {
         self.meter.mark_reported();
         let mut current = self.meter.period();
         (self.lie)(&mut current);
-        Some(Report { current: Some(current), before: self.before.clone() })
+        Some(Report { current: (*self.revision != *"blind").then_some(current), before: self.before.clone() })
     }
 }
 
@@ -283,6 +283,7 @@ fn user_can_go_on_without_the_backend() {
     assert_eq!(site.edit("second").run(60), BackendDown);
     site.fleet.command(RolloutVerb::Continue(1));
     assert_eq!(site.run(60), Completed);
+    assert!(site.fleet.message().contains("agents lose data"), "{}", site.fleet.message());
 }
 
 #[test]
@@ -345,7 +346,12 @@ fn one_lying_agent_changes_no_verdict_of_another() {
     let sends_little: fn(&mut Period) = |period| period.signals[0].exporters[0].sent /= 100;
     let gets_all: fn(&mut Period) = |period| period.signals[0].per_minute = u64::MAX;
     let is_slow: fn(&mut Period) = |period| period.signals[0].exporters[0].delay_seconds = 300;
+    let knows_new_name: fn(&mut Period) = |period| {
+        period.signals[0].exporters[0].name = "otlp/main".into();
+        period.signals[0].exporters[0].trouble = Some(Trouble::Stalled);
+    };
     for (revision, backend, lie, expected) in [
+        ("renamedx", Backend::Up, knows_new_name, RolledBack),
         ("dead", Backend::Up, stalls, RolledBack),
         ("dead", Backend::Up, is_slow, RolledBack),
         ("second", Backend::Down, is_fine, BackendDown),
@@ -395,4 +401,11 @@ fn agent_that_leaves_before_its_result_proves_nothing() {
     assert_eq!(site.run(60), DataChanged);
     site.fleet.set_connected([canary], ConditionStatus::False);
     assert_eq!((site.run(120), site.reached("filter")), (DataChanged, 2));
+}
+
+#[test]
+fn update_that_hides_the_counters_waits_for_a_user() {
+    let mut site = Site::five();
+    assert_eq!((site.edit("blind").run(120), site.reached("blind")), (DataChanged, 1));
+    assert!(site.fleet.message().contains("counters can no longer be read"), "{}", site.fleet.message());
 }

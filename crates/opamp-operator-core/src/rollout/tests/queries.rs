@@ -24,7 +24,8 @@ fn due(fleet: &ScriptedFleet) -> Vec<Question> {
 fn run(fleet: &mut ScriptedFleet, seconds: i64, answer: Result<&[f64], &str>) -> FleetReason {
     for _ in 0..seconds / 5 {
         let values = || answer.map(<[f64]>::to_vec).map_err(String::from);
-        fleet.answers = due(fleet).into_iter().map(|question| question.answer(values(), &fleet.answers)).collect();
+        fleet.answers =
+            due(fleet).into_iter().map(|question| question.answer(values(), &fleet.answers, fleet.now)).collect();
         fleet.run(5);
     }
     fleet.reason
@@ -40,11 +41,11 @@ fn each_step_waits_until_its_agents_have_run_the_update_for_the_delay() {
 }
 
 #[test]
-fn three_answers_in_a_row_outside_of_the_bounds_roll_back() {
+fn answers_that_stay_outside_of_the_bounds_for_the_delay_roll_back() {
     for (values, cause) in [([1.0, 0.25], "0.250 is below 0.5"), ([f64::NAN, f64::INFINITY], "inf is above 2")] {
         let mut fleet = fleet_with("up");
         // The first question is asked after 70 s.
-        assert_eq!(run(fleet.edit("second"), 80, Ok(&values)), RollingOut);
+        assert_eq!(run(fleet.edit("second"), 130, Ok(&values)), RollingOut);
         assert_eq!((run(&mut fleet, 5, Ok(&values)), fleet.received["second"].len()), (RolledBack, 1));
         assert!(
             fleet.message().starts_with(&format!("query delivered has failed: {cause}; 1 of 3")),
@@ -72,7 +73,7 @@ fn answer_counts_only_for_its_own_step_and_query() {
     run(fleet.edit("second"), 75, Ok(&[1.0]));
     assert_eq!((fleet.run(600), fleet.rollout().step), (RollingOut, 2));
 
-    fleet.answers = due(&fleet).into_iter().map(|question| question.answer(Ok(vec![1.0]), &[])).collect();
+    fleet.answers = due(&fleet).into_iter().map(|question| question.answer(Ok(vec![1.0]), &[], fleet.now)).collect();
     fleet.fleet.spec.rollout.queries[0].query = "down".into();
     assert_eq!(fleet.run(5), RollingOut);
 }
