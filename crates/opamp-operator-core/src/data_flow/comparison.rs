@@ -251,7 +251,8 @@ impl<'a> SignalComparison<'a> {
             return self.compare_idle(exporter, earlier);
         }
         let is_young = self.is_younger_than(exporter.delay_seconds + SETTLING_SECONDS);
-        if is_young && exporter.failed > 0 {
+        // The first burst may fail so late that it is no trouble yet.
+        if exporter.failed > 0 && (is_young || !exporter.has_sent) {
             return self.wait();
         }
         let share_before = earlier.and_then(Share::at_least);
@@ -326,7 +327,8 @@ impl<'a> SignalComparison<'a> {
 
     fn compare_refusals(&mut self, flow: &SignalFlow) {
         if !flow.trouble.is_some_and(Trouble::lasts) {
-            self.result.needs_time |= flow.refused > 0 && self.is_younger_than(SETTLING_SECONDS);
+            let is_unproven = flow.accepted == 0 || self.is_younger_than(SETTLING_SECONDS);
+            self.result.needs_time |= flow.refused > 0 && is_unproven;
             return;
         }
         // Full queues make all receivers refuse, so the exporter is the cause.

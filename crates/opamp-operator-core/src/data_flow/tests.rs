@@ -39,6 +39,7 @@ fn share_counts_only_if_neither_a_delay_nor_chance_explains_it() {
         ("a sampler holds them", &all, 49, with(exporter(1_000, 300, 0), "delaySeconds", 30), open),
         ("most are not due", &all, 50, with(exporter(1_000, 300, 300), "delaySeconds", 30), fine),
         ("the queue drains", &all, 90, with(exporter(1_000, 900, 100), "trouble", "recovered"), open),
+        ("a late burst has just failed", &all, 40, with(exporter(100, 0, 0), "failed", 100), open),
         ("too few so far", &all, 20, exporter(19, 19, 0), open),
         ("too few to tell", &all, 60, exporter(19, 19, 0), fine),
         ("no traffic so far", &all, 59, exporter(0, 0, 0), open),
