@@ -137,7 +137,12 @@ impl<'a> DataCheck<'a> {
             Some((median, exporter)) => median.is_missed_by(exporter),
             None => finding.past == Past::Better,
         };
-        if is_change { self.hold(change_of(finding.signal), finding) } else { None }
+        if !is_change {
+            return None;
+        }
+        let held = self.hold(change_of(finding.signal), finding)?;
+        // Items that wait for a backend look like a filter, until they become a trouble.
+        Some(self.measuring_until(after(finding.since, CONFIRMATION)).unwrap_or(held))
     }
 
     fn judge_arrivals<'f>(&self, finding: &'f Finding) -> Option<DataVerdict<'f>> {
