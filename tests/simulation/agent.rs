@@ -8,10 +8,11 @@ use std::{
 use bytes::Bytes;
 use opamp::{
     InstanceUid,
+    data_flow::CAPABILITY,
     messages::{
         AgentCapabilities as Capability, AgentConfigFile, AgentConfigMap, AgentDescription, AgentDisconnect,
-        AgentRemoteConfig, AgentToServer, AnyValue, ComponentHealth, EffectiveConfig, KeyValue, RemoteConfigStatus,
-        RemoteConfigStatuses as State, ServerToAgent, ServerToAgentFlags, any_value,
+        AgentRemoteConfig, AgentToServer, AnyValue, ComponentHealth, CustomCapabilities, EffectiveConfig, KeyValue,
+        RemoteConfigStatus, RemoteConfigStatuses as State, ServerToAgent, ServerToAgentFlags, any_value,
     },
 };
 use opamp_server::ConnectionTransport;
@@ -21,6 +22,7 @@ use rand::RngExt as _;
 use crate::{
     Moment, Random,
     content::{Content, Harm, Harms},
+    data_flow::{DataFlow, Workload},
     network::{self, Socket, SocketEnd},
     replica::SILENCE_LIMIT,
     scenario::{AgentEvent, between},
@@ -88,6 +90,7 @@ struct Process {
     reported: AgentToServer,
     next_message_at: Moment,
     link: Link,
+    data_flow: DataFlow,
 }
 
 enum Link {
@@ -102,6 +105,8 @@ pub struct Agent {
     pub fleet: usize,
     pub uid: InstanceUid,
     pub habit: Habit,
+    /// `None` if it reports no counters.
+    pub workload: Option<Workload>,
     host: IpAddr,
     disk: Disk,
     snapshot: Disk,
@@ -137,6 +142,7 @@ impl Agent {
             fleet,
             uid: InstanceUid::from_wire(&random.random::<[u8; 16]>()).unwrap(),
             habit,
+            workload: None,
             host: IpAddr::from([192, 0, 2, u8::try_from(number).unwrap()]),
             disk: Disk::default(),
             snapshot: Disk::default(),
@@ -195,6 +201,26 @@ impl Agent {
     /// Returns whether it is unhealthy for a reason of its own.
     pub fn is_ill(&self, now: Moment) -> bool {
         now < self.unhealthy_until || now < self.flaps_until && (now.as_secs() / 3).is_multiple_of(2)
+    }
+
+    pub fn lies(&self) -> bool {
+        self.workload.is_some_and(|workload| workload.lie.is_some())
+    }
+
+    /// Returns whether it reports counters, and a backend has got anything since its collector started.
+    pub fn has_delivered(&self) -> bool {
+        self.has_delivered_before(Moment::MAX)
+    }
+
+    pub fn has_delivered_before(&self, time: Moment) -> bool {
+        self.process.as_ref().and_then(|process| process.data_flow.delivered_at()).is_some_and(|first| first < time)
+    }
+
+    /// Returns whether its replica knows what it delivers with a good configuration.
+    pub fn has_known_baseline(&self) -> bool {
+        let Some(Process { data_flow, .. }) = &self.process else { return false };
+        // The next poll may go to another replica.
+        data_flow.repeats_baseline() || self.habit != Habit::Polls && data_flow.has_sent_baseline()
     }
 
     /// Returns the harm that its configuration does now.
@@ -281,6 +307,7 @@ impl Agent {
             }
         }
         self.follow_collector(harms, now);
+        self.follow_data(harms, now);
         activity.opened = self.report(harms, now);
         activity
     }
@@ -296,6 +323,7 @@ impl Agent {
             reported: AgentToServer::default(),
             next_message_at: now,
             link: Link::Idle(now),
+            data_flow: DataFlow::default(),
         });
     }
 
@@ -329,6 +357,10 @@ impl Agent {
             self.uid = InstanceUid::from_wire(&identification.new_instance_uid).unwrap();
             self.identities += 1;
             story::tell(format!("{} is given a new instance UID", self.name));
+        }
+        if let Some(announced) = &message.custom_capabilities {
+            self.process.as_mut().unwrap().data_flow.is_wanted =
+                announced.capabilities.iter().any(|it| it == CAPABILITY);
         }
         if message.flags & ServerToAgentFlags::ReportFullState as u64 != 0 {
             self.process.as_mut().unwrap().reported = AgentToServer::default();
@@ -374,6 +406,12 @@ impl Agent {
         }
     }
 
+    fn follow_data(&mut self, harms: &Harms, now: Moment) {
+        let Some(workload) = self.workload else { return };
+        let content = if self.is_crashed(harms, now) { None } else { self.runs(now) };
+        self.process.as_mut().unwrap().data_flow.follow(content, workload, harms, now);
+    }
+
     /// Sends what has changed, or a heartbeat. Returns the socket if it needs a new one.
     fn report(&mut self, harms: &Harms, now: Moment) -> Option<Socket> {
         let polls = self.habit == Habit::Polls;
@@ -394,6 +432,9 @@ impl Agent {
             let socket = network::socket(transport, process.address);
             process.link = Link::Open(Socket::clone(&socket));
             opened = Some(socket);
+            if !polls || self.answered_at.is_none() {
+                process.data_flow.repeat_report();
+            }
         }
         self.send(news.unwrap_or_default(), now);
         opened
@@ -439,6 +480,10 @@ impl Agent {
         let is_applying = self.disk.files.is_some() && self.runs(now).is_none();
         let files = self.disk.files.as_ref().map_or(Bytes::from_static(NOTHING.as_bytes()), |(_, body)| body.clone());
         let process = self.process.as_mut().unwrap();
+        // The first message of a connection may go nowhere, and a report is sent only once.
+        let is_open = self.habit == Habit::Polls || matches!(process.link, Link::Open(_));
+        let report = if is_open && self.answered_at.is_some() { process.data_flow.take_report() } else { None };
+        let custom_capabilities = self.workload.map(|_| CustomCapabilities { capabilities: vec![CAPABILITY.into()] });
         let reported = &mut process.reported;
         let needs_description = reported.agent_description.replace(AgentDescription::default()).is_none();
         let news = AgentToServer {
@@ -446,6 +491,8 @@ impl Agent {
             health: changed(&mut reported.health, Some(health)),
             remote_config_status: changed(&mut reported.remote_config_status, process.status.clone()),
             effective_config: changed(&mut reported.effective_config, (!is_applying).then(|| effective_config(files))),
+            custom_capabilities: changed(&mut reported.custom_capabilities, custom_capabilities),
+            custom_message: report,
             ..AgentToServer::default()
         };
         (news != AgentToServer::default()).then_some(news)

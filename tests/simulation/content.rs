@@ -1,9 +1,8 @@
 //! The configurations of the simulation, and what they do to an agent.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+use std::{collections::BTreeMap, fmt, ops::Range};
+
+use crate::{Moment, collector::BackendFault};
 
 /// What an agent is offered: a version of the RemoteConfig, with a value of its Secret.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -60,13 +59,27 @@ pub enum Harm {
     CrashLoop,
     /// The agent applies it, and then exits.
     Exit,
+    /// The agent applies it and stays healthy, but its data does not arrive.
+    LosesData(Loss),
 }
 
-/// Which configurations are bad.
+/// How a configuration loses data.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Loss {
+    DeadEndpoint,
+    RefusedToken,
+    Nop,
+    RefusingReceivers,
+    /// It drops 90 %, which may be intended.
+    Filter,
+}
+
+/// Which configurations are bad, and when the backend is down.
 #[derive(Debug, Default)]
 pub struct Harms {
     pub versions: BTreeMap<u32, Harm>,
-    pub wrong_passwords: BTreeSet<u32>,
+    pub wrong_passwords: BTreeMap<u32, Harm>,
+    pub backend_faults: Vec<(BackendFault, Range<Moment>)>,
 }
 
 impl Harms {
@@ -74,6 +87,19 @@ impl Harms {
         if let Some(harm) = self.versions.get(&content.version) {
             return Some(*harm);
         }
-        self.wrong_passwords.contains(&content.password).then_some(Harm::Unhealthy)
+        self.wrong_passwords.get(&content.password).copied()
+    }
+
+    pub fn loss(&self, content: Content) -> Option<Loss> {
+        let Harm::LosesData(loss) = self.of(content)? else { return None };
+        Some(loss)
+    }
+
+    pub fn backend_fault(&self, now: Moment) -> Option<BackendFault> {
+        self.backend_faults.iter().find(|(_, time)| time.contains(&now)).map(|(fault, _)| *fault)
+    }
+
+    pub fn had_backend_fault(&self, during: Range<Moment>) -> bool {
+        self.backend_faults.iter().any(|(_, time)| time.start <= during.end && during.start <= time.end)
     }
 }

@@ -10,6 +10,7 @@
 //! | [`cluster`] | the API server, and what a user does with it |
 //! | [`replica`], [`network`] | one operator process, and its connections |
 //! | [`agent`], [`content`] | an agent, and what a configuration does to it. This is the truth. |
+//! | [`collector`], [`data_flow`] | what becomes of its data, and what it reports about that |
 //! | [`promises`] | compares the truth with the promises, after each tick |
 //! | [`story`] | tells what has happened |
 //! | [`seeds`] | runs each seed in a process of its own |
@@ -17,7 +18,9 @@
 
 mod agent;
 mod cluster;
+mod collector;
 mod content;
+mod data_flow;
 mod network;
 mod promises;
 mod replica;

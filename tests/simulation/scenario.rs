@@ -4,10 +4,23 @@ use std::time::Duration;
 
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
-use crate::{Moment, Random, agent::Habit, content::Harm, seconds};
+use crate::{
+    Moment, Random,
+    agent::Habit,
+    collector::{BackendFault, Traffic},
+    content::{Harm, Loss},
+    data_flow::{Lie, Workload},
+    seconds,
+};
 
 /// The first revision has been rolled out by then, unless its agents are slow.
 pub const FIRST_EVENT: Moment = Duration::from_secs(35);
+
+/// A seed with one of these remainders of 20 is about data. Such a day is several times as long, so they are few.
+/// Another remainder would change the story of a seed in `regressions.txt`.
+const DATA_SEEDS: [u64; 3] = [3, 14, 16];
+
+const FAULTS: [EventKind; 9] = [command, hold, loss, members, agent, agent, replica, replica, cluster];
 
 #[derive(Debug)]
 pub struct Scenario {
@@ -19,6 +32,8 @@ pub struct Scenario {
     /// `Rollback` or `Pause`.
     pub failure_policy: &'static str,
     pub agents: Vec<Habit>,
+    /// One for each agent, or `None` if it reports no counters. Empty unless the day is about data.
+    pub workloads: Vec<Option<Workload>>,
     /// Whether the events wait until the first revision is completed.
     pub begins_calmly: bool,
     pub events: Vec<(Moment, Event)>,
@@ -34,6 +49,8 @@ pub enum Event {
     Agent(usize, AgentEvent),
     Replica(Role, ReplicaEvent),
     Cluster(ClusterEvent),
+    /// The backend of all collectors is down for this time.
+    Backend(BackendFault, Duration),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +59,7 @@ pub enum Edit {
     /// Returns to the version before. If it has a harm, that version no longer works.
     Back(Option<Harm>),
     RightPassword,
-    WrongPassword,
+    WrongPassword(Harm),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -154,6 +171,9 @@ type EventKind = fn(&mut Random, &Scenario) -> Event;
 
 impl Scenario {
     pub fn new(seed: u64, random: &mut Random) -> Self {
+        if DATA_SEEDS.contains(&(seed % 20)) {
+            return Self::about_data(random);
+        }
         let fleets = *[1, 1, 1, 1, 1, 2, 2, 7].choose(random).unwrap();
         let agents = if fleets == 7 { 7 } else { fleets * random.random_range(2..=5) };
         let habits = some_of(&Habit::ALL, random);
@@ -163,12 +183,12 @@ impl Scenario {
             has_catch_all: random.random_bool(0.15),
             failure_policy: if random.random_bool(0.25) { "Pause" } else { "Rollback" },
             agents: (0..agents).map(|_| *habits.choose(random).unwrap()).collect(),
+            workloads: Vec::new(),
             begins_calmly: !seed.is_multiple_of(5),
             events: Vec::new(),
         };
         // With all kinds in each seed, they would hide each other.
-        let kinds =
-            some_of::<EventKind>(&[command, hold, loss, members, agent, agent, replica, replica, cluster], random);
+        let kinds = some_of(&FAULTS, random);
         let mut now = FIRST_EVENT;
         let planned = planned_edits(seed, random);
         let edits = if planned.is_empty() { random.random_range(1..=4_u32) as usize } else { planned.len() };
@@ -186,6 +206,92 @@ impl Scenario {
         }
         scenario.events.sort_by_key(|(time, _)| *time);
         scenario
+    }
+
+    /// Makes up a day for one fleet whose agents report their counters.
+    fn about_data(random: &mut Random) -> Self {
+        let workloads = if random.random_bool(0.35) { workloads_with_liar(random) } else { honest_workloads(random) };
+        let habits = some_of(&Habit::ALL, random);
+        let mut scenario = Self {
+            replicas: one_of([1, 2, 2, 3], random),
+            fleets: 1,
+            has_catch_all: false,
+            failure_policy: if random.random_bool(0.25) { "Pause" } else { "Rollback" },
+            agents: workloads.iter().map(|_| *habits.choose(random).unwrap()).collect(),
+            workloads,
+            begins_calmly: true,
+            events: Vec::new(),
+        };
+        let kinds = some_of(&FAULTS, random);
+        // An outage may begin before the edit.
+        let mut now = FIRST_EVENT + seconds(20);
+        for _ in 0..random.random_range(1..=2) {
+            scenario.events.push((now, Event::Edit(data_edit(random))));
+            // The counters need most of a minute to decide a step.
+            for _ in 0..random.random_range(0..=3) {
+                let time = now.saturating_sub(seconds(4)) + between(0, 50, random);
+                scenario.events.push((time, kinds.choose(random).unwrap()(random, &scenario)));
+            }
+            if random.random_bool(0.35) {
+                let time = now.saturating_sub(seconds(20)) + between(0, 60, random);
+                let fault = one_of([BackendFault::Unreachable, BackendFault::Rejects], random);
+                // Longer than the pause between two bursts, so that each agent with traffic notices it.
+                scenario.events.push((time, Event::Backend(fault, between(40, 100, random))));
+            }
+            now += between(10, 70, random);
+        }
+        scenario.events.sort_by_key(|(time, _)| *time);
+        scenario
+    }
+
+    pub fn is_about_data(&self) -> bool {
+        !self.workloads.is_empty()
+    }
+
+    /// Returns the workload with which an agent starts. One that joins later is like one of the first.
+    pub fn workload(&self, agent: usize) -> Option<Workload> {
+        let workload = self.workloads[agent.checked_rem(self.workloads.len())?]?;
+        // A liar could fail the first revision, so it waits for that.
+        Some(Workload { lie: None, ..workload })
+    }
+}
+
+fn honest_workloads(random: &mut Random) -> Vec<Option<Workload>> {
+    let kinds = some_of(&[Some(Traffic::Steady), Some(Traffic::Steady), Some(Traffic::Idle), None], random);
+    let agents = random.random_range(1..=5);
+    let workload = |_| {
+        let traffic = if random.random_bool(0.3) { bursts(random) } else { (*kinds.choose(random).unwrap())? };
+        Some(Workload { traffic, lie: None })
+    };
+    (0..agents).map(workload).collect()
+}
+
+/// Each agent has at least three witnesses, of which one may be the liar.
+fn workloads_with_liar(random: &mut Random) -> Vec<Option<Workload>> {
+    let agents = random.random_range(4..=5);
+    let liar = random.random_range(0..agents);
+    let lie = one_of([Lie::Contrary, Lie::Contrary, Lie::TinyShare, Lie::HugeNumbers], random);
+    let workload = |number| {
+        let traffic = if random.random_bool(0.3) { bursts(random) } else { Traffic::Steady };
+        Some(Workload { traffic, lie: (number == liar).then_some(lie) })
+    };
+    (0..agents).map(workload).collect()
+}
+
+fn bursts(random: &mut Random) -> Traffic {
+    Traffic::Bursty(seconds(random.random_range(10..=25)))
+}
+
+fn data_edit(random: &mut Random) -> Edit {
+    use Loss::{DeadEndpoint, Filter, Nop, RefusedToken, RefusingReceivers};
+    let loss = one_of([DeadEndpoint, RefusedToken, Nop, RefusingReceivers, Filter, Filter], random);
+    match random.random_range(0..20) {
+        0..6 => Edit::NewVersion(None),
+        6..16 => Edit::NewVersion(Some(Harm::LosesData(loss))),
+        16 => Edit::NewVersion(Some(harm(random))),
+        17 => Edit::Back(None),
+        18 => Edit::RightPassword,
+        _ => Edit::WrongPassword(Harm::LosesData(RefusedToken)),
     }
 }
 
@@ -227,7 +333,7 @@ fn edit(random: &mut Random) -> Edit {
         14 => Edit::Back(None),
         15..17 => Edit::Back(harm),
         17..19 => Edit::RightPassword,
-        _ => Edit::WrongPassword,
+        _ => Edit::WrongPassword(Harm::Unhealthy),
     }
 }
 

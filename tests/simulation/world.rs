@@ -24,6 +24,7 @@ use crate::{
     Moment, Random, TICK,
     agent::{Agent, Habit},
     cluster::{Cluster, FLEETS, PROGRESS_DEADLINE, REMOTE_CONFIG, REMOTE_CONFIGS, fleet_name},
+    collector::BackendFault,
     content::{Content, Harm, Harms},
     network::{ApiLink, ReplicaNetwork, Socket, SocketEnd},
     promises::{Outage, Promises, Truth},
@@ -135,6 +136,7 @@ impl<'a> World<'a> {
         if self.scenario.begins_calmly {
             self.settle(Promises::check_green)?;
         }
+        self.begin_lies();
         let delay = self.now.saturating_sub(FIRST_EVENT);
         for (time, event) in &self.scenario.events {
             while self.now < *time + delay {
@@ -147,11 +149,36 @@ impl<'a> World<'a> {
         }
         story::tell("the faults are over");
         self.settle(Promises::check_settled)?;
+        self.accept_changed_data()?;
         if self.promises.check_green(&self.truth()).is_err() {
             self.repair();
             self.settle(Promises::check_green)?;
         }
+        if self.scenario.is_about_data() {
+            return self.settle(Promises::check_idle_with_counters);
+        }
         self.settle(Promises::check_idle)
+    }
+
+    fn begin_lies(&mut self) {
+        for (agent, workload) in self.agents.iter_mut().zip(&self.scenario.workloads) {
+            agent.workload = *workload;
+            if let Some(lie) = workload.and_then(|workload| workload.lie) {
+                story::tell(format!("{} begins to lie: {lie:?}", agent.name));
+            }
+        }
+    }
+
+    /// Lets a user continue each rollout that asks whether less data is intended.
+    fn accept_changed_data(&mut self) -> Result<()> {
+        let fleets = self.promises.fleets_with_changed_data();
+        if fleets.is_empty() {
+            return Ok(());
+        }
+        for fleet in fleets {
+            self.act_on_fleet(fleet, FleetEvent::Continue);
+        }
+        self.settle(Promises::check_accepted)
     }
 
     fn add_agent(&mut self, fleet: usize) {
@@ -159,7 +186,12 @@ impl<'a> World<'a> {
         let habit = self.scenario.agents[number % self.scenario.agents.len()];
         let starts_at = self.now + between(0, 2, &mut self.random);
         story::tell(format!("agent-{number} belongs to {}, and has the habit {habit:?}", fleet_name(fleet)));
-        self.agents.push(Agent::new(number, fleet, habit, starts_at, &mut self.random));
+        let mut agent = Agent::new(number, fleet, habit, starts_at, &mut self.random);
+        agent.workload = self.scenario.workload(number);
+        if let Some(workload) = agent.workload {
+            story::tell(format!("agent-{number} reports its counters; its traffic is {:?}", workload.traffic));
+        }
+        self.agents.push(agent);
     }
 
     fn truth(&self) -> Truth<'_> {
@@ -290,6 +322,8 @@ impl<'a> World<'a> {
         story::tell("a user removes all holds, and repairs the configuration");
         // No rollout can reach agents that exit all the time.
         self.harms.versions.values_mut().filter(|harm| **harm == Harm::Exit).for_each(|harm| *harm = Harm::Unhealthy);
+        // A liar can fail each rollout by itself.
+        self.agents.iter_mut().flat_map(|agent| &mut agent.workload).for_each(|workload| workload.lie = None);
         for fleet in 0..self.scenario.fleets {
             let metadata = json!({"annotations": {FREEZE_ANNOTATION: null}});
             self.cluster.patch_fleet(
@@ -311,6 +345,7 @@ impl<'a> World<'a> {
             Event::Agent(agent, event) => self.disturb_agent(agent, event),
             Event::Replica(role, event) => self.disturb_replica(role, event),
             Event::Cluster(event) => self.disturb_cluster(event),
+            Event::Backend(fault, time) => self.disturb_backend(fault, time),
         }
     }
 
@@ -337,18 +372,17 @@ impl<'a> World<'a> {
                 }
                 self.set_version(before);
             }
-            Edit::RightPassword | Edit::WrongPassword => {
-                self.last_password += 1;
-                let is_wrong = matches!(edit, Edit::WrongPassword);
-                self.harms.wrong_passwords.extend(is_wrong.then_some(self.last_password));
-                story::tell(format!(
-                    "a user sets password {}{}",
-                    self.last_password,
-                    if is_wrong { ", which is wrong" } else { "" }
-                ));
-                self.cluster.set_password(self.last_password);
-            }
+            Edit::RightPassword => self.set_password(None),
+            Edit::WrongPassword(harm) => self.set_password(Some(harm)),
         }
+    }
+
+    fn set_password(&mut self, harm: Option<Harm>) {
+        self.last_password += 1;
+        self.harms.wrong_passwords.extend(harm.map(|harm| (self.last_password, harm)));
+        let remark = if harm.is_some() { ", which is wrong" } else { "" };
+        story::tell(format!("a user sets password {}{remark}", self.last_password));
+        self.cluster.set_password(self.last_password);
     }
 
     fn set_version(&mut self, version: u32) {
@@ -496,6 +530,12 @@ impl<'a> World<'a> {
     fn note_outage(&mut self, outage: Outage, until: Moment) {
         self.promises.note_outage(outage, self.now..until);
         self.faults_until = self.faults_until.max(until);
+    }
+
+    fn disturb_backend(&mut self, fault: BackendFault, time: Duration) {
+        story::tell(format!("the backend: {fault:?} for {time:?}"));
+        self.harms.backend_faults.push((fault, self.now..self.now + time));
+        self.faults_until = self.faults_until.max(self.now + time);
     }
 
     fn disturb_cluster(&mut self, event: ClusterEvent) {

@@ -1,8 +1,9 @@
 //! Compares what agents get, and what the status says, with the truth.
 //!
 //! This module remembers what has happened. [`offers`] checks each configuration that an agent gets, [`status`] each
-//! claim of a fleet, and [`settled`] the state after the faults.
+//! claim of a fleet, [`data`] what it makes of counters, and [`settled`] the state after the faults.
 
+mod data;
 mod offers;
 mod settled;
 mod status;
@@ -239,6 +240,8 @@ impl Promises {
             for number in 0..self.fleets.len() {
                 let before = self.fleets[number].read(cluster, now);
                 self.check_transition(number, before, truth)?;
+                self.check_loss_stays_in_first_step(number, truth)?;
+                data::check_no_false_alarm(&self.fleets[number], truth)?;
             }
         }
         for fleet in &mut self.fleets {

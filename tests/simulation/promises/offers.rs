@@ -17,7 +17,7 @@ const NEWS_DELAY: Duration = Duration::from_secs(5);
 /// A replica that is cut off offers the update to no further agent after this time.
 const CUT_OFF_DELAY: Duration = Duration::from_secs(15);
 /// The first step has one agent, and gets another one at most twice.
-const MAX_CANARIES: usize = 3;
+pub(super) const MAX_CANARIES: usize = 3;
 const MAX_TRIAL_FLEETS: usize = 5;
 
 impl Promises {
@@ -95,6 +95,8 @@ impl Promises {
                 || self.had_any_outage(**got_at)
                 || fleet.absent_at >= Some(**got_at)
                 || self.was_away(**agent, content, **got_at)
+                || truth.harms.loss(content).is_some() && !self.shows_loss(**agent, **got_at, truth)
+                || truth.harms.loss(content).is_some() && fleet.excused.contains(&content)
         };
         let allowed = (attempts + victims.iter().filter(proves_nothing).count()).min(attempts * MAX_CANARIES);
         if victims.len() <= allowed {

@@ -5,11 +5,13 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use opamp_operator_api::rollout::RolloutPhase;
 
-use super::{FleetRecord, Promises, Truth};
+use super::{FleetRecord, Promises, Truth, data::may_wait_for_data};
 use crate::content::Content;
 
 /// Long enough for everything that the operator does after a delay.
 const IDLE_PERIOD: Duration = Duration::from_secs(12);
+/// Long enough for two reports of each agent's counters.
+const REPORTING_PERIOD: Duration = Duration::from_secs(65);
 
 impl Promises {
     /// Without a user, each rollout has ended or waits for one, and the agents run the last good revision.
@@ -40,7 +42,8 @@ impl Promises {
             RolloutPhase::Progressing => {
                 let waits_for_user = ["Paused", "FailedInOtherFleets", "RevisionNotFound"].contains(&reason);
                 let is_frozen = reason == "Frozen" && fleet.is_held();
-                ensure!(waits_for_user || is_frozen, "the rollout in {name} does not end");
+                let waits_for_data = may_wait_for_data(fleet, reason, truth);
+                ensure!(waits_for_user || is_frozen || waits_for_data, "the rollout in {name} does not end");
                 Ok(())
             }
             RolloutPhase::Halted => Ok(()),
@@ -60,8 +63,17 @@ impl Promises {
 
     /// Idle agents cost the API server nothing.
     pub fn check_idle(&self, truth: &Truth<'_>) -> Result<()> {
+        self.check_no_write_for(IDLE_PERIOD, truth)
+    }
+
+    /// Nor do their counters, although no two reports are alike.
+    pub fn check_idle_with_counters(&self, truth: &Truth<'_>) -> Result<()> {
+        self.check_no_write_for(REPORTING_PERIOD, truth)
+    }
+
+    fn check_no_write_for(&self, period: Duration, truth: &Truth<'_>) -> Result<()> {
         let (request, time) = &self.last_write;
-        ensure!(*time + IDLE_PERIOD <= truth.now, "the operator keeps writing: {request}");
+        ensure!(*time + period <= truth.now, "the operator keeps writing: {request}");
         self.check_green(truth)
     }
 }

@@ -10,6 +10,7 @@ use crate::{
     Moment,
     agent::{Agent, Habit},
     cluster::PROGRESS_DEADLINE,
+    content::Loss,
     seconds,
 };
 
@@ -55,11 +56,16 @@ impl Promises {
     fn check_good_change_completes(&self, fleet: &FleetRecord, truth: &Truth<'_>) -> Result<()> {
         let Some(update) = fleet.update else { return Ok(()) };
         let outcome = fleet.status().and_then(|status| status.revisions.first()).map(|record| record.outcome);
-        if truth.is_bad(update) || outcome != Some(RevisionOutcome::Failed) {
+        // Only a user can say whether a filter is bad.
+        let must_fail = truth.is_bad(update) && truth.harms.loss(update) != Some(Loss::Filter);
+        if must_fail || outcome != Some(RevisionOutcome::Failed) {
             return Ok(());
         }
         // The operator cannot tell these from a failure that the update has caused.
         let (.., started_at) = fleet.attempts.last().unwrap();
+        if Self::are_failures_excused_by_data(fleet, *started_at, truth) {
+            return Ok(());
+        }
         let is_troubled = |agent| {
             let troubles: Vec<_> = self.troubles(agent, started_at.saturating_sub(seconds(5))).collect();
             troubles.len() > 1 || troubles.iter().any(|time| time.start + PROGRESS_DEADLINE / 3 < time.end)
