@@ -5,9 +5,12 @@ use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 use bytes::Bytes;
 use opamp::{
     client::{AgentStatus, Event, Outcome},
+    data_flow::{CAPABILITY, Report},
     messages::{AgentCapabilities as Capability, AgentDescription, AgentRemoteConfig, ComponentHealth, KeyValue},
 };
 use tokio::{sync::watch, time::Instant};
+
+use crate::counters::Counters;
 
 const CAPABILITIES: [Capability; 4] = [
     Capability::AcceptsRemoteConfig,
@@ -29,6 +32,9 @@ pub struct Truth {
     pub connected: usize,
     pub unhealthy: usize,
     pub health_changes: usize,
+    /// The agents that have reported their counters, and the number of all these reports.
+    pub reporting: usize,
+    pub reports: usize,
     /// When the last agent has connected.
     pub complete_at: Option<Instant>,
     /// When agents have reported a version as applied, in ascending order.
@@ -54,6 +60,11 @@ pub struct Agent {
     is_healthy: bool,
     is_connected: bool,
     application: Option<Application>,
+    /// The version that its collector runs.
+    version: String,
+    /// `None` until it runs one.
+    counters: Option<Counters>,
+    has_reported: bool,
     truth: Rc<RefCell<Truth>>,
 }
 
@@ -66,7 +77,16 @@ struct Application {
 
 impl Agent {
     pub fn new(number: usize, truth: Rc<RefCell<Truth>>) -> Self {
-        Self { number, is_healthy: true, is_connected: false, application: None, truth }
+        Self {
+            number,
+            is_healthy: true,
+            is_connected: false,
+            application: None,
+            version: String::new(),
+            counters: None,
+            has_reported: false,
+            truth,
+        }
     }
 
     pub fn status(&self) -> AgentStatus {
@@ -82,7 +102,14 @@ impl Agent {
             ],
         };
         let capabilities = CAPABILITIES.into_iter().collect();
-        AgentStatus { capabilities, description, health: Some(self.health()), ..AgentStatus::default() }
+        let custom_capabilities = vec![CAPABILITY.into()];
+        AgentStatus {
+            capabilities,
+            description,
+            health: Some(self.health()),
+            custom_capabilities,
+            ..AgentStatus::default()
+        }
     }
 
     fn health(&self) -> ComponentHealth {
@@ -92,7 +119,10 @@ impl Agent {
     /// Handles an event of a connection to this replica. Returns the agent's health if it has changed.
     pub fn handle(&mut self, event: Event, replica: &str) -> Option<ComponentHealth> {
         match event {
-            Event::Connected => return self.count_as_connected(),
+            Event::Connected => {
+                self.repeat_report(Instant::now());
+                return self.count_as_connected();
+            }
             Event::ConnectionFailed { .. } => self.count_as_disconnected(),
             Event::RemoteConfig(offer) => self.begin_application(&offer, replica),
             unexpected => eprintln!("agent {} has got from {replica}: {unexpected:?}", self.number),
@@ -144,15 +174,46 @@ impl Agent {
         self.application = Some(Application { due: Instant::now() + APPLY_TIME, hash, version });
     }
 
-    /// Returns when [`Self::finish_application`] has a result.
+    /// Returns when [`Self::finish_application`] or [`Self::due_report`] has a result.
     pub fn deadline(&self) -> Option<Instant> {
-        self.application.as_ref().map(|application| application.due)
+        let application = self.application.as_ref().map(|application| application.due);
+        [application, self.counters.as_ref().map(Counters::due)].into_iter().flatten().min()
     }
 
     /// Returns the hash of the offer and its result, if that is due.
     pub fn finish_application(&mut self, now: Instant) -> Option<(Bytes, Outcome)> {
         let Application { hash, version, .. } = self.application.take_if(|application| application.due <= now)?;
-        Some((hash, self.truth.borrow_mut().apply(version)))
+        let outcome = self.truth.borrow_mut().apply(version.clone());
+        if matches!(outcome, Outcome::Applied) && version != self.version {
+            self.version = version;
+            self.counters = Some(Counters::begin(self.number, self.counters.as_ref(), now));
+        }
+        Some((hash, outcome))
+    }
+
+    /// Returns the report of its counters, if that is due. A collector that restarts has none.
+    pub fn due_report(&mut self, now: Instant) -> Option<Report> {
+        let counters = self.counters.as_mut().filter(|counters| counters.due() <= now)?;
+        if self.application.is_some() {
+            counters.repeat(now);
+            return None;
+        }
+        Some(counters.report(now))
+    }
+
+    pub fn mark_reported(&mut self, now: Instant) {
+        let Some(counters) = &mut self.counters else { return };
+        counters.mark_reported(now);
+        let mut truth = self.truth.borrow_mut();
+        truth.reports += 1;
+        truth.reporting += usize::from(!self.has_reported);
+        self.has_reported = true;
+    }
+
+    pub fn repeat_report(&mut self, now: Instant) {
+        if let Some(counters) = &mut self.counters {
+            counters.repeat(now);
+        }
     }
 }
 

@@ -18,6 +18,7 @@ use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
 use opamp::{
     InstanceUid,
     client::{Action, ClientSession, ConnectionFailure, ServerSettings},
+    data_flow::CAPABILITY,
     frame::{HEADER, strip_header},
 };
 use prost::Message as _;
@@ -171,8 +172,10 @@ impl Member {
     fn advance(&mut self, replica: &str, now: Instant, frames: &mut Vec<Message>) {
         self.handle_events(replica, now);
         if let Some((hash, outcome)) = self.agent.finish_application(now) {
+            self.session.withdraw_custom_messages(CAPABILITY);
             self.session.report_remote_config(&hash, &outcome, now.into_std());
         }
+        self.report_counters(now);
         while let Some(action) = self.session.poll_action(now.into_std()) {
             // The gateway's connection stays open, also if one session begins anew.
             if let Action::Send(message) = action {
@@ -181,6 +184,16 @@ impl Member {
         }
         let of_session = [self.session.action_deadline(), self.session.event_deadline()].into_iter().flatten();
         self.due = of_session.map(Instant::from_std).chain(self.agent.deadline()).min();
+    }
+
+    fn report_counters(&mut self, now: Instant) {
+        let Some(report) = self.agent.due_report(now) else { return };
+        self.session.withdraw_custom_messages(CAPABILITY);
+        match self.session.send_custom_message(report.encode()) {
+            Ok(()) => self.agent.mark_reported(now),
+            // The server has not announced the capability yet.
+            Err(_) => self.agent.repeat_report(now),
+        }
     }
 
     fn handle_events(&mut self, replica: &str, now: Instant) {

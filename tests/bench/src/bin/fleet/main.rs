@@ -4,6 +4,7 @@
 
 mod agents;
 mod cluster;
+mod counters;
 mod gateway;
 mod replicas;
 
@@ -11,7 +12,7 @@ use std::{cell::RefCell, fs::File, mem, path::PathBuf, rc::Rc, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Parser;
-use opamp_operator_api::{agent_fleet::AgentFleetStatus, rollout::RolloutPhase};
+use opamp_operator_api::{agent_fleet::AgentFleetStatus, data_check::DataFlowResult, rollout::RolloutPhase};
 use serde_json::{Value, json};
 use tokio::{
     task::{LocalSet, spawn_local},
@@ -27,6 +28,8 @@ use self::{
 
 /// The resolution of all figures.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The time in which a replica reads a message, however busy it is.
+const READING_TIME: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Parser)]
@@ -77,6 +80,10 @@ fn print_seconds(name: &str, time: Duration) {
 
 fn phase(status: &AgentFleetStatus) -> Option<RolloutPhase> {
     status.rollout.as_ref().map(|rollout| rollout.phase)
+}
+
+fn data_flow(status: &AgentFleetStatus) -> Option<DataFlowResult> {
+    Some(status.rollout.as_ref()?.data_flow.as_ref()?.result)
 }
 
 /// Returns how many agents have applied the update, according to the status. Those outside of the step are up to date, too.
@@ -156,6 +163,10 @@ impl Benchmark {
     }
 
     async fn idle(&self) -> anyhow::Result<()> {
+        // The first report of an agent costs one write, for the condition `DataFlowing`.
+        let total = self.truth.borrow().total;
+        wait_until("all agents report their counters", async || Ok(self.truth.borrow().reporting == total)).await?;
+        sleep(READING_TIME).await;
         for replica in &self.replicas {
             let is_written = async || Ok(replica.has_sample("opamp_operator_agent_writes_waiting 0").await);
             wait_until("all objects are written", is_written).await?;
@@ -165,8 +176,11 @@ impl Benchmark {
             wait_until("all writes have ended", is_written).await?;
         }
         let before = self.cluster.writes().await?;
+        let reports_before = self.truth.borrow().reports;
         sleep(HEARTBEAT_INTERVAL).await;
+        let reports = self.truth.borrow().reports - reports_before;
         println!("writes in 30 idle seconds, except Leases\t{}", self.cluster.writes().await? - before);
+        println!("reports about data in that time\t{reports}");
         Ok(())
     }
 
@@ -177,6 +191,7 @@ impl Benchmark {
         let (start, cpu_time) = (Instant::now(), leader.cpu_time()?);
         self.cluster.roll_out("second", &steps).await?;
         let mut lag = Duration::ZERO;
+        let mut has_checked_data = false;
         wait_until("the rollout is completed", async || {
             let status = self.cluster.status().await?;
             ensure!(
@@ -185,9 +200,11 @@ impl Benchmark {
                 status.failures
             );
             lag = lag.max(self.truth.borrow().lag("second", counted_with_update(&status)));
+            has_checked_data |= data_flow(&status) == Some(DataFlowResult::Flowing);
             Ok(status.current_revision != before)
         })
         .await?;
+        ensure!(has_checked_data, "the rollout has not checked the data of its agents");
         let soaks = SOAK * u32::try_from(steps.len())?;
         print_seconds("a good rollout, beyond the sum of its soaks", start.elapsed().saturating_sub(soaks));
         print_seconds("the leader's CPU time for it", leader.cpu_time()?.saturating_sub(cpu_time));
