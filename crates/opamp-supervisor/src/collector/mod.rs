@@ -6,6 +6,8 @@ pub mod counters;
 pub mod destinations;
 pub mod logs;
 pub mod readers;
+#[cfg(test)]
+mod recordings;
 pub mod references;
 pub mod routes;
 
