@@ -6,10 +6,13 @@ use opamp::{
     data_flow::{CAPABILITY, Period, Report},
     session::OneTimeMessage,
 };
-use opamp_operator_core::{agent_facts::AgentFacts, data_flow::tracker::FleetState};
+use opamp_operator_core::{
+    agent_facts::AgentFacts,
+    data_flow::tracker::{FleetState, Precision},
+};
 
 use super::AgentUpdate;
-use crate::agents::writer::queue::Urgency;
+use crate::{agents::writer::queue::Urgency, bridge::registry::ClientSize};
 
 /// The memory of a period with three signals and two exporters each, in bytes. A client without memory gets no more.
 const USUAL_BYTES: usize = 1 << 10;
@@ -46,7 +49,11 @@ impl AgentUpdate<'_> {
         }
         report.rename_exporters(|name| fleet.redact(name).into());
         let good_revision = fleet.last_good.as_ref().map(|good| good.hash.as_str());
-        let fleet = FleetState { good_revision, attempt: fleet.last_attempt_epoch() };
+        let precision = match self.inputs.client_size {
+            ClientSize::FewAgents => Precision::Fine,
+            ClientSize::ManyAgents => Precision::Coarse,
+        };
+        let fleet = FleetState { good_revision, attempt: fleet.last_attempt_epoch(), precision };
         let Some(flow) = self.state.flow.get_or_insert_default().receive(report, next, fleet, self.now.wall) else {
             return;
         };

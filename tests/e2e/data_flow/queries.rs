@@ -24,7 +24,6 @@ async fn shipped_query_waits_for_prometheus_and_stops_changes_that_lose_data() {
     let flags = [&format!("--prometheus-url=http://{address}"), "--prometheus-secret=prometheus"];
     let layout = Layout { supervisors: Supervisors::Official, collectors: 5, traffic: Traffic::Steady };
     let site = Site::start(scenario, layout, &flags, rollout()).await;
-    assert!(site.becomes("True", "Completed").await.message.contains("data was not checked"));
 
     let mut batched = site.config();
     add_processor(&mut batched, "batch", json!({}));

@@ -358,6 +358,10 @@ impl<'a> SignalComparison<'a> {
         if !self.has_other_intake() {
             return;
         }
+        let had_stopped = before.per_minute == 0;
+        if had_stopped {
+            return;
+        }
         let (expected, patience) = match before.floor {
             Some(Floor { seconds, items }) => {
                 (items.saturating_mul(self.period.seconds().into()) / u64::from(seconds.max(1)), self.longest_pause())

@@ -13,7 +13,7 @@ use super::{
 /// Returns a period in which all spans of the exporters have arrived at one receiver.
 fn period(age: u32, exporters: &Value) -> Period {
     let accepted = exporters[0]["received"].as_u64().unwrap_or_default();
-    let spans = json!({"signal": "spans", "accepted": accepted, "exporters": exporters});
+    let spans = json!({"signal": "spans", "accepted": accepted, "perMinute": accepted / 5, "exporters": exporters});
     serde_json::from_value(json!({"ageSeconds": age, "signals": [spans]})).unwrap()
 }
 

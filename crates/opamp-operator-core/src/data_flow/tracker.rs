@@ -8,8 +8,9 @@ use opamp::data_flow::{Period, Report, Signal, SignalFlow};
 use super::{FlowFacts, Measurement, comparison::Comparison, condition::next_reason};
 use crate::{agent_facts::AgentFacts, rollout::progress::OfferProgress};
 
-/// The leader gets new numbers no more often, unless they change a result. An agent reports at least every 30 s.
-const NUMBERS_INTERVAL: SignedDuration = SignedDuration::from_secs(25);
+/// See [`Precision`]. An agent reports at least every 30 s.
+const FINE_INTERVAL: SignedDuration = SignedDuration::from_secs(25);
+const COARSE_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 
 /// A younger run does not replace a longer one as the baseline.
 const MATURE_SECONDS: u32 = 60;
@@ -40,6 +41,17 @@ pub struct FleetState<'a> {
     pub good_revision: Option<&'a str>,
     /// The rollout epoch at the start of the last attempt.
     pub attempt: i64,
+    /// How soon the leader must hear of the agent's numbers.
+    pub precision: Precision,
+}
+
+/// How soon the leader hears of numbers that change no result of the agent itself.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Precision {
+    /// With each report at the usual interval. The leader can then see the senders of one gateway move to the others.
+    Fine,
+    /// Every five minutes, unless the traffic doubles or halves. Among thousands of agents, such a move vanishes anyway.
+    Coarse,
 }
 
 impl FlowTracker {
@@ -78,7 +90,7 @@ impl FlowTracker {
         let reason =
             next_reason(report.current.as_ref(), previous.reason, self.quiet_time(report.current.as_ref(), now));
         let next = FlowFacts { reported_at: Some(now), reason, period: report.current, comparison, arrivals_before };
-        is_news(&next, previous, agent, now).then_some(next)
+        is_news(&next, previous, agent, fleet.precision, now).then_some(next)
     }
 
     /// Returns the memory of the periods in bytes.
@@ -135,20 +147,32 @@ fn arrivals(period: &Period) -> [u64; Signal::ALL.len()] {
     Signal::ALL.map(|signal| period.per_minute(period.signal(signal).map_or(0, SignalFlow::arrived)))
 }
 
-fn is_news(next: &FlowFacts, previous: &FlowFacts, agent: &AgentFacts, now: Timestamp) -> bool {
+fn is_news(next: &FlowFacts, previous: &FlowFacts, agent: &AgentFacts, precision: Precision, now: Timestamp) -> bool {
     // Another replica may have told the leader something else in between.
     if agent.polls() {
         return true;
     }
     let Some(told_at) = previous.reported_at else { return true };
-    let is_of_earlier_revision = agent.revision.as_ref().is_some_and(|revision| told_at < revision.since);
-    if is_of_earlier_revision || now.duration_since(told_at) >= NUMBERS_INTERVAL {
+    if agent.revision.as_ref().is_some_and(|revision| told_at < revision.since) {
         return true;
     }
-    let has_same_results = next.reason == previous.reason
-        && next.comparison == previous.comparison
-        && next.arrivals_before == previous.arrivals_before;
-    !has_same_results || outline(next) != outline(previous)
+    if next.reason != previous.reason || next.comparison != previous.comparison || outline(next) != outline(previous) {
+        return true;
+    }
+    let interval = match precision {
+        Precision::Fine if next.arrivals_before != previous.arrivals_before => SignedDuration::ZERO,
+        Precision::Coarse if !has_other_traffic(next, previous) => COARSE_INTERVAL,
+        Precision::Fine | Precision::Coarse => FINE_INTERVAL,
+    };
+    now.duration_since(told_at) >= interval
+}
+
+fn has_other_traffic(one: &FlowFacts, other: &FlowFacts) -> bool {
+    Signal::ALL.into_iter().any(|signal| {
+        let rate = |facts: &FlowFacts| facts.period.as_ref()?.signal(signal).map(|flow| flow.per_minute);
+        let [one, other] = [one, other].map(|facts| rate(facts).unwrap_or_default());
+        one.min(other) < one.max(other) / 2
+    })
 }
 
 /// Returns what other agents' verdicts depend on: each trouble, whether anything has passed, and the pauses.

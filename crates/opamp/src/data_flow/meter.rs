@@ -11,10 +11,11 @@ use crate::text::shorten;
 /// How often to read the counters. The shortest stretch of a [`Floor`] has two readings.
 pub const READING_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time between two reports, in seconds. A rollout waits for those of a young run. Later, they take the place of
-/// heartbeats.
+/// The time between two reports, in seconds. They take the place of heartbeats.
+pub const REPORT_INTERVAL: u32 = 30;
+
+/// The same for a young run whose data does not flow yet, because a rollout waits for it.
 const SHORTEST_INTERVAL: u32 = 5;
-const LONGEST_INTERVAL: u32 = 30;
 
 /// A symptom that ends within this many seconds is no trouble. An exporter's first retry follows after five.
 const TROUBLE_AFTER: u32 = 10;
@@ -76,6 +77,8 @@ pub struct Meter {
     signals: BTreeMap<Signal, SignalMeter>,
     /// `None` if a report is due at once.
     reported_at: Option<u32>,
+    /// The result of [`Self::passing_exporters`] at that time.
+    reported_passing: Option<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -110,7 +113,7 @@ impl Meter {
     /// Creates the meter of a run whose counters are at 0. `run` must differ from that of the previous runs.
     #[must_use]
     pub fn new(run: u32) -> Self {
-        Self { run, age: 0, signals: BTreeMap::new(), reported_at: None }
+        Self { run, age: 0, signals: BTreeMap::new(), reported_at: None, reported_passing: None }
     }
 
     /// Returns whether a counter has fallen, so that the reading belongs to another run.
@@ -135,7 +138,9 @@ impl Meter {
     /// Returns whether the server should get the period now.
     #[must_use]
     pub fn is_due(&self) -> bool {
-        let interval = (self.age / 4).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
+        let is_settled = self.reported_passing.is_some() && self.reported_passing == self.passing_exporters();
+        let interval =
+            if is_settled { REPORT_INTERVAL } else { (self.age / 4).clamp(SHORTEST_INTERVAL, REPORT_INTERVAL) };
         self.reported_at.is_none_or(|last| self.age - last >= interval)
     }
 
@@ -147,6 +152,7 @@ impl Meter {
     /// Records that the period is on its way to the server.
     pub fn mark_reported(&mut self) {
         self.reported_at = Some(self.age);
+        self.reported_passing = self.passing_exporters();
     }
 
     /// Returns the period that ends with the last reading.
@@ -154,6 +160,22 @@ impl Meter {
     pub fn period(&self) -> Period {
         let signals = self.signals.iter().map(|(signal, meter)| meter.flow(*signal, self.age));
         Period { run: self.run, age_seconds: self.age, signals: signals.collect() }
+    }
+
+    /// Returns how many exporters have sent at least half of their items. `None` if none has, or another one has not.
+    fn passing_exporters(&self) -> Option<usize> {
+        if self.signals.values().any(|signal| signal.refused.latest() > 0) {
+            return None;
+        }
+        let mut passing = 0;
+        for exporter in self.signals.values().flat_map(|signal| signal.exporters.values()) {
+            let (received, sent) = (exporter.received.latest(), exporter.sent.latest());
+            if exporter.failed.latest() > 0 || sent < received.div_ceil(2) {
+                return None;
+            }
+            passing += usize::from(sent > 0);
+        }
+        (passing > 0).then_some(passing)
     }
 
     fn troubles(&self) -> Vec<Option<Trouble>> {

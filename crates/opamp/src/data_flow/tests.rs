@@ -104,6 +104,24 @@ fn report_is_due_every_30_seconds_and_at_once_with_a_new_trouble() {
 }
 
 #[test]
+fn young_run_reports_often_until_its_data_flows() {
+    for (first_sent_at, expected) in
+        [(2, &[2, 32, 62][..]), (10, &[2, 8, 14, 44]), (99, &[2, 8, 14, 20, 26, 34, 46, 62])]
+    {
+        let (mut meter, mut reported) = (Meter::new(1), Vec::new());
+        for age in (2..=62).step_by(2) {
+            let sent = if age < first_sent_at { 0 } else { age };
+            meter.record(&reading(age, queued(sent, 0, 0)), Duration::from_secs(age));
+            if meter.is_due() {
+                meter.mark_reported();
+                reported.push(age);
+            }
+        }
+        assert_eq!(reported, expected, "{first_sent_at}");
+    }
+}
+
+#[test]
 fn lower_counter_belongs_to_another_run() {
     let meter = meter(10, |age| reading(age, queued(age, 0, 0)));
     assert!(!meter.has_restarted(&reading(10, queued(10, 0, 0))));

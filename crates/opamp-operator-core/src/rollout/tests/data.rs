@@ -19,7 +19,7 @@ use serde_json::json;
 use super::fleet::ScriptedFleet;
 use crate::{
     agent_facts::Doubt,
-    data_flow::tracker::{FleetState, FlowTracker},
+    data_flow::tracker::{FleetState, FlowTracker, Precision},
     rollout::history::good_revision,
 };
 
@@ -41,6 +41,7 @@ struct Site {
     fleet: ScriptedFleet,
     collectors: Vec<Collector>,
     backend: Backend,
+    precision: Precision,
     runs: u32,
 }
 
@@ -122,7 +123,7 @@ impl Site {
         };
         let (fleet, collectors) =
             (ScriptedFleet::with(traffic.len(), &rollout), traffic.iter().map(collector).collect());
-        let mut site = Self { fleet, collectors, backend: Backend::Up, runs: 0 };
+        let mut site = Self { fleet, collectors, backend: Backend::Up, precision: Precision::Fine, runs: 0 };
         site.run(120);
         site
     }
@@ -170,7 +171,8 @@ impl Site {
         collector.count(self.backend);
         let Some(report) = collector.report().filter(|_| agent.is_connected() && !agent.is_unknown()) else { return };
         let attempt = self.fleet.rollout().internal.attempt_epoch;
-        let state = FleetState { good_revision: good_revision(self.fleet.status()), attempt };
+        let state =
+            FleetState { good_revision: good_revision(self.fleet.status()), attempt, precision: self.precision };
         if let Some(flow) = collector.tracker.receive(report, &agent, state, self.fleet.now) {
             self.fleet.agent(number).flow = Some(Arc::new(flow));
         }
@@ -408,4 +410,20 @@ fn update_that_hides_the_counters_waits_for_a_user() {
     let mut site = Site::five();
     assert_eq!((site.edit("blind").run(120), site.reached("blind")), (DataChanged, 1));
     assert!(site.fleet.message().contains("counters can no longer be read"), "{}", site.fleet.message());
+}
+
+#[test]
+fn leader_hears_rarely_of_a_crowd_but_at_once_of_what_decides_a_rollout() {
+    let mut site = Site::five();
+    site.precision = Precision::Coarse;
+    let told = site.fleet.agents[0].flow.clone();
+    site.collectors[0].traffic = 150;
+    site.run(240);
+    assert_eq!(site.fleet.agents[0].flow, told);
+
+    site.backend = Backend::Down;
+    assert_eq!(site.edit("second").run(30), BackendDown);
+    site.backend = Backend::Up;
+    assert_eq!(site.run(120), Completed);
+    assert_eq!(site.edit("dead").run(60), RolledBack);
 }

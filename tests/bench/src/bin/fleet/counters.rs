@@ -9,14 +9,14 @@ use std::{
 
 use opamp::data_flow::{
     ExporterFlow, Floor, PERIOD_SECONDS, Period, Report, Signal, SignalFlow,
-    meter::{Meter, READING_INTERVAL, Reading},
+    meter::{READING_INTERVAL, REPORT_INTERVAL},
 };
 use tokio::time::Instant;
 
 /// The items of each signal in an average second.
 const RATES: [u64; Signal::ALL.len()] = [400, 150, 900];
-/// The age of a run at its first reading: the collector has had to start.
-const FIRST_AGE: Duration = Duration::from_secs(1);
+/// The age of a run at its first reading: the supervisor's `settle_time`.
+const FIRST_AGE: Duration = Duration::from_secs(3);
 /// The shortest stretch of a real floor, in seconds.
 const FLOOR_SECONDS: u32 = 4;
 /// The items of these last seconds are not due yet.
@@ -37,8 +37,8 @@ impl Counters {
     /// Begins a run, after the previous one if there is any.
     pub fn begin(agent: usize, previous: Option<&Self>, now: Instant) -> Self {
         let run = previous.map_or(0, |previous| previous.run + 1);
-        // Real collectors do not all need the same time to start.
-        let first_reading = now + Duration::from_millis(scatter((agent, run)) % 1_000);
+        // The supervisor asks for the counters when it reports the configuration as applied.
+        let first_reading = now + Duration::from_millis(scatter((agent, run)) % 50);
         let age_before = previous.map(|previous| previous.age(now));
         Self { agent, run, first_reading, due: first_reading, age_before }
     }
@@ -52,16 +52,9 @@ impl Counters {
         Report { current: Some(self.period(self.run, self.age(now))), before }
     }
 
-    /// Asks a meter without counters when the next report is due.
+    /// All data flows from the first reading on, so a real meter would keep the longest interval, too.
     pub fn mark_reported(&mut self, now: Instant) {
-        let mut meter = Meter::new(self.run);
-        meter.record(&Reading::new(), self.age(now));
-        meter.mark_reported();
-        self.due = now;
-        while !meter.is_due() {
-            self.due += READING_INTERVAL;
-            meter.record(&Reading::new(), self.age(self.due));
-        }
+        self.due = now + Duration::from_secs(REPORT_INTERVAL.into());
     }
 
     /// Reports the next reading, because the server has not got the last one, or is another one.
