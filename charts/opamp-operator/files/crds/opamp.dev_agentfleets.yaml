@@ -781,8 +781,8 @@ spec:
                   queries:
                     description: |-
                       Queries to the Prometheus that the operator's admin has set, at most 8.
-                      A step passes only while all are within their bounds. Three answers in a
-                      row outside of them fail the rollout. Without an answer, the fleet is
+                      A step passes only while all are within their bounds. One that stays
+                      outside of them fails the rollout. Without an answer, the fleet is
                       `Ready=False, WaitingForMetrics`. Default: none.
                     items:
                       description: A question to Prometheus whose answer must stay within bounds.
@@ -1657,7 +1657,7 @@ spec:
                             - `Pending`: not all agents have run the update for `delay`, or a value
                               outside of the bounds is not confirmed yet.
                             - `Passed`: the last answer was within the bounds.
-                            - `Failed`: three answers in a row were not.
+                            - `Failed`: the answers were not, for `delay` or for a minute.
                             - `NoData`: the answer is empty, or there is none.
                           enum:
                           - Passed
