@@ -58,6 +58,7 @@ pub(super) struct DataCheck<'a> {
     accepted: &'a [AcceptedLoss],
     /// Most rollouts have no finding, and so need no witnesses.
     witnesses: OnceCell<Witnesses<'a>>,
+    step_started_at: Timestamp,
     leading_since: Timestamp,
     now: Timestamp,
 }
@@ -74,6 +75,7 @@ impl<'a> DataCheck<'a> {
             update: step.rollout.update(),
             accepted: &state.internal.accepted_losses,
             witnesses: OnceCell::new(),
+            step_started_at: step.started_at(),
             leading_since: step.inputs.leading_since,
             now: step.inputs.news.until,
         })
@@ -92,7 +94,7 @@ impl<'a> DataCheck<'a> {
             }
             Measurement::Taken(period, comparison) => (period, comparison),
         };
-        let verdicts = comparison.findings.iter().filter_map(|finding| self.judge(finding, period));
+        let verdicts = comparison.findings.iter().filter_map(|finding| self.judge(finding, agent, period));
         if let Some(worst) = verdicts.min_by_key(DataVerdict::rank) {
             return worst;
         }
@@ -105,7 +107,7 @@ impl<'a> DataCheck<'a> {
     }
 
     /// Returns `None` if the finding does not stand in the way of the update.
-    fn judge<'f>(&self, finding: &'f Finding, period: &Period) -> Option<DataVerdict<'f>> {
+    fn judge<'f>(&self, finding: &'f Finding, agent: &AgentFacts, period: &Period) -> Option<DataVerdict<'f>> {
         match finding.symptom {
             Symptom::Discarded => Some(DataVerdict::Lost(finding)),
             Symptom::Failing | Symptom::Stalled | Symptom::NothingSent | Symptom::Refusing => {
@@ -113,7 +115,7 @@ impl<'a> DataCheck<'a> {
             }
             Symptom::ExporterRemoved | Symptom::CountersLost => self.hold(change_of(finding.signal), finding),
             Symptom::LessLeaves => self.judge_share(finding, period),
-            Symptom::LessArrives => self.judge_arrivals(finding),
+            Symptom::LessArrives => self.judge_arrivals(finding, agent),
         }
     }
 
@@ -145,7 +147,11 @@ impl<'a> DataCheck<'a> {
         Some(self.measuring_until(after(finding.since, CONFIRMATION)).unwrap_or(held))
     }
 
-    fn judge_arrivals<'f>(&self, finding: &'f Finding) -> Option<DataVerdict<'f>> {
+    fn judge_arrivals<'f>(&self, finding: &'f Finding, agent: &AgentFacts) -> Option<DataVerdict<'f>> {
+        // An earlier step has passed with it, when more agents could be asked.
+        if agent.revision.as_ref().is_some_and(|revision| revision.since < self.step_started_at) {
+            return None;
+        }
         if self.witnesses().explain_fewer_arrivals(finding.signal) {
             return None;
         }
