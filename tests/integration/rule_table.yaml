@@ -86,6 +86,14 @@
   - case: a short progress deadline
     change: {spec: {rollout: {progressDeadline: 9s}}}
     rule: "progressDeadline: must be at least 10s, in hours, minutes and seconds such as 1h30m"
+  - case: a query with both bounds, and no check of counters
+    change: {spec: {rollout: {dataCheck: Disabled, queries: [{name: up, query: up, min: "-1", max: "0.5"}]}}}
+  - case: a query without a bound
+    change: {spec: {rollout: {queries: [{name: up, query: up}]}}}
+    rule: "queries: a query must have min, max or both"
+  - case: a query with a short delay
+    change: {spec: {rollout: {queries: [{name: up, query: up, min: "1", delay: 9s}]}}}
+    rule: "delay: must be at least 10s, in hours, minutes and seconds such as 1h30m"
   - case: a revision that is not a hash
     change: {spec: {revision: previous}}
     rule: "revision: must be the first 10 hex digits of a hash in status.revisions"

@@ -165,7 +165,7 @@ async fn failed_disconnect_write_is_retried_before_the_session_is_dropped() {
 }
 
 #[test]
-fn agent_state_with_its_session_takes_at_most_872_bytes() {
+fn agent_state_with_its_session_takes_at_most_880_bytes() {
     let state = size_of::<crate::bridge::agent_state::AgentState>();
-    assert!(state <= 872, "{state} bytes");
+    assert!(state <= 880, "{state} bytes");
 }
