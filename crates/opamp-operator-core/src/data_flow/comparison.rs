@@ -76,7 +76,9 @@ pub enum Past {
     Better,
     /// It had no traffic, or nobody knows.
     Unknown,
-    /// It had such a trouble, too.
+    /// Such a trouble had begun within the last five minutes, as in an outage.
+    JustTroubled,
+    /// It had such a trouble for longer.
     Troubled,
 }
 
@@ -134,6 +136,14 @@ impl Comparison {
 impl Finding {
     fn is_same_as(&self, other: &Self) -> bool {
         self.symptom == other.symptom && self.signal == other.signal && self.exporter == other.exporter
+    }
+}
+
+impl Past {
+    /// Takes an exporter that was in trouble. One that loses a part of its items all the time has sent some, too.
+    fn troubled(exporter: &ExporterFlow) -> Self {
+        let has_mostly_worked = exporter.failed < exporter.sent / 4;
+        if has_mostly_worked { Self::JustTroubled } else { Self::Troubled }
     }
 }
 
@@ -236,7 +246,7 @@ impl<'a> SignalComparison<'a> {
             Some(Trouble::Recovered) | None => return self.compare_share(exporter, earlier),
         };
         let past = match earlier {
-            Some(earlier) if earlier.trouble.is_some_and(Trouble::lasts) => Past::Troubled,
+            Some(earlier) if earlier.trouble.is_some_and(Trouble::lasts) => Past::troubled(earlier),
             Some(earlier) if earlier.has_sent => Past::Better,
             // The update has added it.
             None if self.before.is_some_and(|before| before.exporters().any(|other| other.has_sent)) => Past::Better,
@@ -366,8 +376,11 @@ impl<'a> SignalComparison<'a> {
             Some(Floor { seconds, items }) => {
                 (items.saturating_mul(self.period.seconds().into()) / u64::from(seconds.max(1)), self.longest_pause())
             }
-            // Of irregular traffic, only a whole period without any item means something.
-            None if before.arrived() >= SIGNIFICANT_ITEMS && flow.arrived() == 0 => (before.arrived(), PERIOD_SECONDS),
+            // Of irregular traffic, only a long time without any item means something.
+            None if before.arrived() >= SIGNIFICANT_ITEMS && flow.arrived() == 0 => {
+                let observed = self.before.map_or(0, Period::seconds);
+                (before.arrived(), (4 * observed).clamp(IRREGULAR_PAUSE, PERIOD_SECONDS))
+            }
             None => return,
         };
         if flow.arrived() > 0 && flow.arrived() >= expected / 3 {

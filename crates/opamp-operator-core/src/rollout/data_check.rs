@@ -13,6 +13,7 @@ use opamp_operator_api::{
 use super::{
     affected_agents::AffectedAgent,
     gate::Step,
+    order::Threshold,
     verdict::{Failure, after},
     witnesses::{Opinion, Witnesses},
 };
@@ -58,6 +59,8 @@ pub(super) struct DataCheck<'a> {
     accepted: &'a [AcceptedLoss],
     /// Most rollouts have no finding, and so need no witnesses.
     witnesses: OnceCell<Witnesses<'a>>,
+    /// Whether this is the first step, and leaves agents out.
+    is_canary_step: bool,
     step_started_at: Timestamp,
     leading_since: Timestamp,
     now: Timestamp,
@@ -75,6 +78,7 @@ impl<'a> DataCheck<'a> {
             update: step.rollout.update(),
             accepted: &state.internal.accepted_losses,
             witnesses: OnceCell::new(),
+            is_canary_step: state.step == 1 && Threshold::of(state) != Threshold::All,
             step_started_at: step.started_at(),
             leading_since: step.inputs.leading_since,
             now: step.inputs.news.until,
@@ -121,11 +125,15 @@ impl<'a> DataCheck<'a> {
 
     fn judge_trouble<'f>(&self, finding: &'f Finding) -> Option<DataVerdict<'f>> {
         let reaction_time = match (self.witnesses().on_trouble(finding), finding.past) {
-            (Opinion::Shared, _) | (Opinion::NoWitness, Past::Troubled | Past::Unknown) => {
+            (Opinion::Shared, _) | (Opinion::NoWitness, Past::Unknown | Past::JustTroubled | Past::Troubled) => {
+                return self.hold(AcceptedLoss::Outage, finding);
+            }
+            // The first step has such an agent only if it had no better one, and must not pass on its word.
+            (Opinion::Alone(_), Past::Troubled) if self.is_canary_step => {
                 return self.hold(AcceptedLoss::Outage, finding);
             }
             (Opinion::Alone(_), Past::Troubled) => return None,
-            (Opinion::Alone(reaction_time), Past::Better | Past::Unknown) => reaction_time,
+            (Opinion::Alone(reaction_time), Past::Better | Past::Unknown | Past::JustTroubled) => reaction_time,
             (Opinion::NoWitness, Past::Better) => Duration::ZERO,
             (Opinion::Undecided, _) => MEASURING_LIMIT,
         };

@@ -149,7 +149,9 @@ impl<'a> Witnesses<'a> {
         }
         let agents: usize = asked.iter().map(|testimony| testimony.agents()).sum();
         let troubled: usize = asked.iter().map(|testimony| testimony.troubled).sum();
-        if 2 * troubled > agents {
+        // Of two agents, either may lie. To wait in vain does less harm than to roll a good change back.
+        let is_disputed = agents < QUORUM && troubled > 0;
+        if 2 * troubled > agents || is_disputed {
             return Opinion::Shared;
         }
         if 2 * (troubled + self.silent) > agents + self.silent {

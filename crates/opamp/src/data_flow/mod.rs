@@ -24,8 +24,8 @@ const REPORT_TYPE: &str = "report";
 /// The longest time that a [`Period`] covers, in seconds.
 pub const PERIOD_SECONDS: u32 = 300;
 
-/// The longest delay of an exporter, in seconds.
-pub const DELAY_LIMIT: u32 = 300;
+/// The longest delay of an exporter, in seconds. It must leave a part of the period in which items are due.
+pub const DELAY_LIMIT: u32 = 240;
 
 /// Maximum number of exporters of one signal.
 pub const EXPORTERS_LIMIT: usize = 16;

@@ -40,6 +40,13 @@ fn period_covers_the_last_five_minutes() {
 }
 
 #[test]
+fn items_become_due_behind_any_delay() {
+    let held = |age: u64| reading(10 * age, ExporterReading { delay_seconds: 36_000, ..queued(0, 0, 0) });
+    // The period of 300 s, without the longest delay and 5 s of transit. The readings are at even ages.
+    assert_eq!(flow(400, held).exporters[0].due, 540);
+}
+
+#[test]
 fn floor_is_as_long_as_the_pause_between_bursts() {
     for (case, every, seconds, expected) in [
         ("steady", 2, 100, Some(Floor { seconds: 4, items: 200 })),
@@ -151,7 +158,7 @@ fn hostile_report_is_cut_to_the_limits() {
     report.rename_exporters(str::to_owned);
 
     let [flow] = &report.current.clone().unwrap().signals[..] else { panic!("a signal is there twice") };
-    assert_eq!((flow.floor, flow.exporters.len(), flow.exporters[0].delay_seconds), (None, 16, 300));
+    assert_eq!((flow.floor, flow.exporters.len(), flow.exporters[0].delay_seconds), (None, 16, 240));
     assert_eq!((flow.exporters[0].name.len(), &flow.exporters[0].name[..3]), (64, "a b"));
     report.rename_exporters(|_| "[redacted]".into());
     assert_eq!(report.current.unwrap().exporters().count(), 1);

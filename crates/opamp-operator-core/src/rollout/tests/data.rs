@@ -347,7 +347,7 @@ fn one_lying_agent_changes_no_verdict_of_another() {
     let is_fine: fn(&mut Period) = |period| period.signals[0].exporters[0].trouble = None;
     let sends_little: fn(&mut Period) = |period| period.signals[0].exporters[0].sent /= 100;
     let gets_all: fn(&mut Period) = |period| period.signals[0].per_minute = u64::MAX;
-    let is_slow: fn(&mut Period) = |period| period.signals[0].exporters[0].delay_seconds = 300;
+    let is_slow: fn(&mut Period) = |period| period.signals[0].exporters[0].delay_seconds = 240;
     let knows_new_name: fn(&mut Period) = |period| {
         period.signals[0].exporters[0].name = "otlp/main".into();
         period.signals[0].exporters[0].trouble = Some(Trouble::Stalled);
@@ -426,4 +426,26 @@ fn leader_hears_rarely_of_a_crowd_but_at_once_of_what_decides_a_rollout() {
     site.backend = Backend::Up;
     assert_eq!(site.run(120), Completed);
     assert_eq!(site.edit("dead").run(60), RolledBack);
+}
+
+#[test]
+fn bad_change_that_begins_during_an_outage_stays_on_one_agent() {
+    for (outage_before, expected) in [(60, RolledBack), (400, BackendDown)] {
+        let mut site = Site::five();
+        site.backend = Backend::Down;
+        site.run(outage_before);
+        assert_eq!(site.edit("dead").run(60), BackendDown);
+        site.backend = Backend::Up;
+        assert_eq!((site.run(200), site.reached("dead")), (expected, 1), "{outage_before} s");
+    }
+}
+
+#[test]
+fn liar_among_two_witnesses_cannot_roll_a_good_change_back() {
+    let mut site = Site::with(&[100; 3]);
+    let canary = site.canary_of("second");
+    site.backend = Backend::Down;
+    site.collectors[canary].restart(&"second".into(), 99);
+    site.others(canary).next().unwrap().lie = |period| period.signals[0].exporters[0].trouble = None;
+    assert_eq!(site.run(200), BackendDown);
 }
