@@ -2549,7 +2549,8 @@ spec:
               conditions:
                 description: |-
                   `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`,
-                  `PackagesInstalled`, `CertificateIssued` and `CommandSent`.
+                  `DataFlowing`, `PackagesInstalled`, `CertificateIssued` and
+                  `CommandSent`.
                 items:
                   properties:
                     lastTransitionTime:

@@ -224,7 +224,8 @@ pub struct AgentStatus {
     #[serde(flatten)]
     pub commands: CommandsStatus,
     /// `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`,
-    /// `PackagesInstalled`, `CertificateIssued` and `CommandSent`.
+    /// `DataFlowing`, `PackagesInstalled`, `CertificateIssued` and
+    /// `CommandSent`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "condition::list_schema")]
     pub conditions: Vec<Condition>,

@@ -253,7 +253,8 @@ spec:
               conditions:
                 description: |-
                   `Ready`, `Matched`, `Accepted`, `Connected`, `Healthy`, `ConfigApplied`,
-                  `PackagesInstalled`, `CertificateIssued` and `CommandSent`.
+                  `DataFlowing`, `PackagesInstalled`, `CertificateIssued` and
+                  `CommandSent`.
                 items:
                   properties:
                     lastTransitionTime:

@@ -175,6 +175,14 @@ fn agent_tables() -> String {
         (ConditionType::Healthy, "the agent reports that it is healthy"),
         (ConditionType::ConfigApplied, "the agent runs the configuration that its fleet offers"),
         (
+            ConditionType::DataFlowing,
+            "the agent's collector delivers its data; present only if it reports its counters",
+        ),
+        (
+            ConditionType::PackagesInstalled,
+            "the agent has the packages that its fleet offers; present only if it offers any",
+        ),
+        (
             ConditionType::CertificateIssued,
             "the agent has the certificate that its connection settings request; present only if they request one",
         ),
