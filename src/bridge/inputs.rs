@@ -1,12 +1,13 @@
 //! What a decision about an agent depends on, besides the state of that agent.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use http::Uri;
 use opamp::{memory::MemoryBudget, time::Now};
 use opamp_operator_api::identity::Identity;
 use opamp_operator_core::{
     agent_summary::{AgentSummary, Interner},
+    data_flow::tracker::Precision,
     fleets::{FleetEntry, FleetSnapshot, offers::SharedOffers},
 };
 use opamp_server::ServerCertificate;
@@ -54,6 +55,8 @@ pub struct AgentInputs<'a> {
     pub shared_texts: &'a Mutex<Interner>,
     pub stalls: &'a Stalls,
     pub fleets: Arc<FleetSnapshot>,
+    /// By the UID of the fleet.
+    pub precisions: Arc<BTreeMap<String, Precision>>,
     pub trust: Arc<TrustSnapshot>,
     /// The agent's objects in all namespaces.
     pub objects: Vec<Arc<AgentSummary>>,

@@ -109,6 +109,7 @@ impl Bridge {
             shared_texts: &self.shared_texts,
             stalls: &self.parts.stalls,
             fleets: self.parts.fleet_cache.load(),
+            precisions: self.parts.fleet_cache.precisions(),
             trust: self.parts.trust.snapshot(),
             objects: self.parts.agent_cache.get(&uid),
             certificate_holders,

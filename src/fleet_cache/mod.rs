@@ -12,13 +12,14 @@ use std::{
 use arc_swap::ArcSwap;
 use futures::{StreamExt, stream::FuturesUnordered};
 use k8s_openapi::api::core::v1::Secret;
-use kube::Api;
+use kube::{Api, ResourceExt as _};
 use opamp::{
     memory::{MemoryAccount, OverBudget, decoded_json_bytes},
     shares::ShareKey,
 };
 use opamp_operator_api::{ObjectKey, agent_fleet::AgentFleet};
 use opamp_operator_core::{
+    data_flow::tracker::Precision,
     fleets::{
         Contact,
         assignment::FleetSnapshot,
@@ -68,6 +69,8 @@ const MAX_REFRESH_REQUESTS: usize = 64;
 pub struct FleetCache {
     snapshot: ArcSwap<FleetSnapshot>,
     objects: watch::Sender<Vec<Arc<AgentFleet>>>,
+    /// By the UID of the fleet. It is not in the snapshot, because no offer depends on it.
+    precisions: ArcSwap<BTreeMap<String, Precision>>,
     policy: Policy,
     /// Locked while the snapshot is replaced, because two tasks do so.
     contact: Mutex<Contact>,
@@ -93,6 +96,7 @@ impl FleetCache {
             Arc::new(Self {
                 snapshot,
                 objects,
+                precisions: ArcSwap::default(),
                 policy,
                 contact: Mutex::default(),
                 generation,
@@ -124,6 +128,18 @@ impl FleetCache {
     #[must_use]
     pub fn objects(&self) -> watch::Receiver<Vec<Arc<AgentFleet>>> {
         self.objects.subscribe()
+    }
+
+    /// Returns for the UID of each fleet how soon the leader must hear of the counters of its agents.
+    #[must_use]
+    pub fn precisions(&self) -> Arc<BTreeMap<String, Precision>> {
+        self.precisions.load_full()
+    }
+
+    fn publish_objects(&self, fleets: Vec<Arc<AgentFleet>>) {
+        let precisions = fleets.iter().filter_map(|fleet| Some((fleet.uid()?, Precision::of(fleet))));
+        self.precisions.store(Arc::new(precisions.collect()));
+        self.objects.send_replace(fleets);
     }
 
     /// Returns a receiver that is notified of each new snapshot.
@@ -359,7 +375,7 @@ impl FleetWatcher {
     }
 
     fn publish(&mut self) {
-        self.handle.objects.send_replace(self.store.objects());
+        self.handle.publish_objects(self.store.objects());
         if let Some(fleets) = self.store.take_changes() {
             self.metrics.fleets.set(i64::try_from(fleets.len()).unwrap_or(i64::MAX));
             self.handle.publish(fleets);

@@ -12,7 +12,7 @@ use opamp_operator_core::{
 };
 
 use super::AgentUpdate;
-use crate::{agents::writer::queue::Urgency, bridge::registry::ClientSize};
+use crate::agents::writer::queue::Urgency;
 
 /// The memory of a period with three signals and two exporters each, in bytes. A client without memory gets no more.
 const USUAL_BYTES: usize = 1 << 10;
@@ -23,7 +23,6 @@ impl AgentUpdate<'_> {
         match message {
             OneTimeMessage::Custom(custom) if custom.capability == CAPABILITY => {
                 self.flow_report = Report::decode(&custom);
-                self.needs_facts |= self.flow_report.is_some();
                 None
             }
             other => Some(other),
@@ -49,10 +48,7 @@ impl AgentUpdate<'_> {
         }
         report.rename_exporters(|name| fleet.redact(name).into());
         let good_revision = fleet.last_good.as_ref().map(|good| good.hash.as_str());
-        let precision = match self.inputs.client_size {
-            ClientSize::FewAgents => Precision::Fine,
-            ClientSize::ManyAgents => Precision::Coarse,
-        };
+        let precision = self.inputs.precisions.get(&fleet.uid).copied().unwrap_or(Precision::Fine);
         let fleet = FleetState { good_revision, attempt: fleet.last_attempt_epoch(), precision };
         let Some(flow) = self.state.flow.get_or_insert_default().receive(report, next, fleet, self.now.wall) else {
             return;

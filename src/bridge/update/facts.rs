@@ -28,10 +28,16 @@ impl AgentUpdate<'_> {
     pub(super) fn update_facts(&mut self) {
         let must_show_poll = self.must_show_poll();
         self.needs_facts |= self.was_report_refused();
-        if self.urgency.is_none() && !self.needs_facts && !self.has_offered && !must_show_poll {
+        let may_have_changed = self.urgency.is_some() || self.needs_facts || self.has_offered || must_show_poll;
+        if !may_have_changed && self.flow_report.is_none() {
             return;
         }
-        let Some(mut next) = self.next_facts() else { return };
+        let next = match &self.state.facts {
+            // Each agent reports its counters twice a minute, and mostly nothing else.
+            Some(facts) if !may_have_changed && !facts.polls() => Some(AgentFacts::clone(facts)),
+            Some(_) | None => self.next_facts(),
+        };
+        let Some(mut next) = next else { return };
         self.follow_data_flow(&mut next);
         if self.state.facts.as_deref() == Some(&next) && !must_show_poll {
             return;

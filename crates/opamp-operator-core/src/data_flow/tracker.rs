@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use opamp::data_flow::{Period, Report, Signal, SignalFlow};
+use opamp_operator_api::agent_fleet::AgentFleet;
 
 use super::{FlowFacts, Measurement, comparison::Comparison, condition::next_reason};
 use crate::{agent_facts::AgentFacts, rollout::progress::OfferProgress};
@@ -11,6 +12,9 @@ use crate::{agent_facts::AgentFacts, rollout::progress::OfferProgress};
 /// See [`Precision`]. An agent reports at least every 30 s.
 const FINE_INTERVAL: SignedDuration = SignedDuration::from_secs(25);
 const COARSE_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
+
+/// A fleet with more members gets [`Precision::Coarse`].
+const LARGE_FLEET: i64 = 1_000;
 
 /// A younger run does not replace a longer one as the baseline.
 const MATURE_SECONDS: u32 = 60;
@@ -52,6 +56,16 @@ pub enum Precision {
     Fine,
     /// Every five minutes, unless the traffic doubles or halves. Among thousands of agents, such a move vanishes anyway.
     Coarse,
+}
+
+impl Precision {
+    /// Returns the precision for the members of a fleet.
+    #[must_use]
+    pub fn of(fleet: &AgentFleet) -> Self {
+        let members =
+            fleet.status.as_ref().and_then(|status| status.agents.as_ref()).map_or(0, |agents| agents.matched);
+        if members > LARGE_FLEET { Self::Coarse } else { Self::Fine }
+    }
 }
 
 impl FlowTracker {
