@@ -29,7 +29,7 @@ async fn collector_set_up_as_in_the_readme_applies_the_sample_configuration() {
     scenario.condition((Kind::Fleet, "edge"), ("Ready", "True", "Completed"), SOON).await;
 
     let agent = &scenario.list(Kind::Agent).await[0];
-    assert_eq!(agent["status"]["availableComponents"]["count"], 5 + 9, "sections and components of collector/main.go");
+    assert_eq!(agent["status"]["availableComponents"]["count"], 5 + 13, "sections and components of collector/main.go");
     scenario.patch(Kind::Fleet, "edge", json!({"spec": {"rollout": {"failurePolicy": "Pause"}}})).await;
     let files = json!([{"name": "base.yaml", "body": "exporters: {nosuch: {}}"}]);
     scenario.patch(Kind::RemoteConfig, "base", json!({"spec": {"files": files}})).await;
