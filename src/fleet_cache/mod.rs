@@ -136,7 +136,8 @@ impl FleetCache {
         self.precisions.load_full()
     }
 
-    fn publish_objects(&self, fleets: Vec<Arc<AgentFleet>>) {
+    /// Replaces the objects, and what follows from their counters.
+    pub fn publish_objects(&self, fleets: Vec<Arc<AgentFleet>>) {
         let precisions = fleets.iter().filter_map(|fleet| Some((fleet.uid()?, Precision::of(fleet))));
         self.precisions.store(Arc::new(precisions.collect()));
         self.objects.send_replace(fleets);

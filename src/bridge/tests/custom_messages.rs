@@ -1,19 +1,26 @@
 //! Which agents can send and receive custom messages.
 
-use std::sync::mpsc;
+use std::{
+    sync::{Arc, mpsc},
+    time::Duration,
+};
 
 use opamp::{
     data_flow,
     messages::{AgentToServer, CustomCapabilities, CustomMessage},
     session::custom::CustomMessageError,
 };
-use opamp_operator_api::{custom_capability::CustomCapability, reasons::AgentReason};
+use opamp_operator_api::{
+    agent_fleet::{AgentCounts, AgentFleet},
+    custom_capability::CustomCapability,
+    reasons::AgentReason,
+};
 use opamp_operator_core::fleets::FleetEntry;
 
 use super::{
     credentials::manual,
     fleets::FleetBuilder as _,
-    harness::{Agent, Replica, fleet},
+    harness::{Agent, Replica, advance, fleet},
 };
 use crate::agent_table::reporter::LocalFacts as _;
 
@@ -90,4 +97,28 @@ async fn only_an_agent_that_reports_its_data_learns_that_the_operator_takes_such
 
     let flow = replica.bridge.facts(agent.uid).unwrap().flow.clone().unwrap();
     assert_eq!((flow.reason, published.try_iter().count()), (Some(AgentReason::NoCounters), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_hears_of_steady_counters_with_each_report_only_up_to_a_thousand_members() {
+    for (members, expected) in [(1_000, 2), (1_001, 1)] {
+        let edge = fleet("telemetry", "edge").giving("first");
+        let mut object = AgentFleet::new("edge", serde_json::from_str(r#"{"selector": {}}"#).unwrap());
+        object.metadata.uid = Some(edge.uid.clone());
+        object.status.get_or_insert_default().agents = Some(AgentCounts { matched: members, ..<_>::default() });
+        let replica = Replica::alone(vec![edge]);
+        replica.fleet_cache.publish_objects(vec![Arc::new(object)]);
+        let (socket, mut agent) = (replica.open(), Agent::new());
+        let custom_capabilities = Some(CustomCapabilities { capabilities: vec![data_flow::CAPABILITY.into()] });
+        socket.send_one(&AgentToServer { custom_capabilities, ..agent.report() });
+
+        for number in 1..=2 {
+            advance(Duration::from_secs(30)).await;
+            let current = data_flow::Period { age_seconds: 30 * number, ..<_>::default() };
+            let report = data_flow::Report { current: Some(current), before: None };
+            socket.send_one(&AgentToServer { custom_message: Some(report.encode()), ..agent.heartbeat() });
+        }
+        let flow = replica.bridge.facts(agent.uid).unwrap().flow.clone().unwrap();
+        assert_eq!(flow.period.as_ref().map(|period| period.age_seconds), Some(30 * expected), "{members} members");
+    }
 }

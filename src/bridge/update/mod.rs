@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use opamp::{
     InstanceUid,
-    data_flow::Report,
+    messages::CustomMessage,
     session::{Changed, Channel, Effects, Outbound, Reidentified, Session},
     time::Now,
     violation::Violation,
@@ -71,7 +71,7 @@ pub struct AgentUpdate<'a> {
     /// The files that the bridge has rendered for this decision.
     rendered: Option<Arc<AgentFiles>>,
     /// What the agent has just reported about its data.
-    flow_report: Option<Report>,
+    flow_report: Option<CustomMessage>,
     actions: AgentActions,
 }
 

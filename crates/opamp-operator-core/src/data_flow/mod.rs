@@ -53,7 +53,7 @@ impl FlowFacts {
     /// Returns an upper bound of the memory in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        let period = self.period.as_ref().map_or(0, Period::memory_bytes);
+        let period = self.period.as_ref().map_or(0, Period::heap_bytes);
         size_of::<Self>() + period + self.comparison.as_ref().map_or(0, Comparison::memory_bytes)
     }
 

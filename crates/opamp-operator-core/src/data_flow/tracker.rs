@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use opamp::data_flow::{Period, Report, Signal, SignalFlow};
+use opamp::data_flow::{Period, Report, Signal, SignalFlow, Trouble};
 use opamp_operator_api::agent_fleet::AgentFleet;
 
 use super::{FlowFacts, Measurement, comparison::Comparison, condition::next_reason};
@@ -36,6 +36,15 @@ pub struct FlowTracker {
 struct RevisionPeriod {
     revision: Option<Arc<str>>,
     period: Arc<Period>,
+    /// The memory of the period. Each decision about the agent asks for it, and few need the period itself.
+    bytes: usize,
+}
+
+impl RevisionPeriod {
+    fn new(revision: Option<Arc<str>>, period: Period) -> Self {
+        let bytes = size_of::<Period>() + period.heap_bytes();
+        Self { revision, period: Arc::new(period), bytes }
+    }
 }
 
 /// What the tracker needs to know about the agent's fleet.
@@ -79,8 +88,7 @@ impl FlowTracker {
     ) -> Option<FlowFacts> {
         let unreported = FlowFacts::default();
         let previous = agent.flow.as_deref().unwrap_or(&unreported);
-        let applied = agent.revision.as_ref().filter(|_| agent.progress == OfferProgress::Applied);
-        let revision = applied.map(|revision| Arc::clone(&revision.hash));
+        let revision = applied_revision(agent);
         self.follow_good_revision(fleet.good_revision);
 
         let is_on_trial = revision.is_some() && revision.as_deref() != fleet.good_revision;
@@ -88,7 +96,7 @@ impl FlowTracker {
         let comparison = if is_on_trial {
             Some(compare(report.current.as_ref(), before.as_deref(), agent, now))
         } else {
-            applied.map(|_| Comparison::default())
+            revision.is_some().then(Comparison::default)
         };
         let mut arrivals_before = previous.arrivals_before;
         if self.attempt != Some(fleet.attempt)
@@ -98,22 +106,28 @@ impl FlowTracker {
             arrivals_before = arrivals(before.as_deref().or(earlier).unwrap_or(current));
             self.attempt = Some(fleet.attempt);
         }
-        self.latest = report.current.clone().map(|period| RevisionPeriod { revision, period: Arc::new(period) });
+        self.latest = report.current.clone().map(|period| RevisionPeriod::new(revision, period));
         self.follow_good_revision(fleet.good_revision);
 
         let reason =
             next_reason(report.current.as_ref(), previous.reason, self.quiet_time(report.current.as_ref(), now));
-        let next = FlowFacts { reported_at: Some(now), reason, period: report.current, comparison, arrivals_before };
+        let mut next =
+            FlowFacts { reported_at: Some(now), reason, period: report.current, comparison, arrivals_before };
+        keep_floors(&mut next, previous);
         is_news(&next, previous, agent, fleet.precision, now).then_some(next)
     }
 
     /// Returns the memory of the periods in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        let [latest, baseline] = [&self.latest, &self.baseline].map(|kept| kept.as_ref().map(|kept| &kept.period));
-        let is_shared = latest.map(Arc::as_ptr) == baseline.map(Arc::as_ptr);
-        let distinct = if is_shared { [latest, None] } else { [latest, baseline] };
-        size_of::<Self>() + distinct.into_iter().flatten().map(|period| period.memory_bytes()).sum::<usize>()
+        let periods = match (&self.latest, &self.baseline) {
+            (Some(latest), Some(baseline)) if !Arc::ptr_eq(&latest.period, &baseline.period) => {
+                latest.bytes + baseline.bytes
+            }
+            (Some(only), _) | (None, Some(only)) => only.bytes,
+            (None, None) => 0,
+        };
+        size_of::<Self>() + periods
     }
 
     fn quiet_time(&mut self, period: Option<&Period>, now: Timestamp) -> SignedDuration {
@@ -146,6 +160,24 @@ impl FlowTracker {
     }
 }
 
+/// Returns the short hash of the agent's revision, if it has applied it.
+fn applied_revision(agent: &AgentFacts) -> Option<Arc<str>> {
+    if agent.progress != OfferProgress::Applied {
+        return None;
+    }
+    Some(Arc::clone(&agent.revision.as_ref()?.hash))
+}
+
+/// A restart does not change the pauses of the traffic. So a run has the floors of the previous one until it is old
+/// enough to find them again, which is then no news.
+fn keep_floors(next: &mut FlowFacts, previous: &FlowFacts) {
+    let (Some(period), Some(earlier)) = (&mut next.period, &previous.period) else { return };
+    for flow in period.signals.iter_mut().filter(|flow| flow.floor.is_none()) {
+        let floor = earlier.signal(flow.signal).and_then(|earlier| earlier.floor);
+        flow.floor = floor.filter(|floor| period.age_seconds < 2 * floor.seconds);
+    }
+}
+
 fn compare(period: Option<&Period>, before: Option<&Period>, agent: &AgentFacts, now: Timestamp) -> Comparison {
     let Some(period) = period else { return Comparison::without_counters(before, now) };
     let mut comparison = Comparison::of(period, before, now);
@@ -170,7 +202,7 @@ fn is_news(next: &FlowFacts, previous: &FlowFacts, agent: &AgentFacts, precision
     if agent.revision.as_ref().is_some_and(|revision| told_at < revision.since) {
         return true;
     }
-    if next.reason != previous.reason || next.comparison != previous.comparison || outline(next) != outline(previous) {
+    if next.reason != previous.reason || next.comparison != previous.comparison || outline(next).ne(outline(previous)) {
         return true;
     }
     let interval = match precision {
@@ -190,11 +222,9 @@ fn has_other_traffic(one: &FlowFacts, other: &FlowFacts) -> bool {
 }
 
 /// Returns what other agents' verdicts depend on: each trouble, whether anything has passed, and the pauses.
-fn outline(facts: &FlowFacts) -> Vec<impl Eq> {
-    let mut outline = Vec::new();
-    for flow in facts.period.iter().flat_map(|period| &period.signals) {
-        outline.push((flow.trouble, flow.floor.is_some()));
-        outline.extend(flow.exporters.iter().map(|exporter| (exporter.trouble, exporter.has_sent)));
-    }
-    outline
+fn outline(facts: &FlowFacts) -> impl Iterator<Item = (Option<Trouble>, bool)> {
+    let signals = facts.period.iter().flat_map(|period| &period.signals);
+    let exporters = facts.period.iter().flat_map(Period::exporters);
+    let of_receivers = signals.map(|flow| (flow.trouble, flow.floor.is_some()));
+    of_receivers.chain(exporters.map(|exporter| (exporter.trouble, exporter.has_sent)))
 }

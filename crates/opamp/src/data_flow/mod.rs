@@ -9,9 +9,10 @@ pub mod meter;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
+use std::{borrow::Cow, fmt};
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use crate::{messages::CustomMessage, text::shorten};
 
@@ -49,6 +50,8 @@ pub struct Report {
 }
 
 /// The last [`PERIOD_SECONDS`] of a run. A run begins with each start or reload, because the counters do.
+///
+/// Usual lists are stored inline. A server keeps three periods for each agent, and each allocation costs it a cache miss.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Period {
@@ -57,7 +60,7 @@ pub struct Period {
     /// How long the run has lasted.
     pub age_seconds: u32,
     /// The signals that have a pipeline, each once.
-    pub signals: Vec<SignalFlow>,
+    pub signals: SmallVec<[SignalFlow; Signal::ALL.len()]>,
 }
 
 /// A kind of telemetry, named after the items that the collector counts.
@@ -85,7 +88,7 @@ pub struct SignalFlow {
     #[serde(default)]
     pub accepted: u64,
     /// The items that the receivers have refused.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub refused: u64,
     /// How many items arrive in a minute at the end of the period.
     #[serde(default)]
@@ -98,7 +101,7 @@ pub struct SignalFlow {
     pub trouble: Option<Trouble>,
     /// The exporters in the pipelines of the signal, without connectors.
     #[serde(default)]
-    pub exporters: Vec<ExporterFlow>,
+    pub exporters: SmallVec<[ExporterFlow; 1]>,
 }
 
 /// In any stretch of `seconds` within the period, at least `items` have arrived.
@@ -117,6 +120,7 @@ pub struct ExporterFlow {
     /// The exporter's ID in the configuration, such as `otlphttp/backup`.
     pub name: Box<str>,
     /// How long processors, connectors and the exporter may hold an item back on purpose.
+    #[serde(skip_serializing_if = "is_zero")]
     pub delay_seconds: u32,
     /// The items that the receivers in front of this exporter have accepted.
     pub received: u64,
@@ -125,6 +129,7 @@ pub struct ExporterFlow {
     /// The items that the backend has taken.
     pub sent: u64,
     /// The items that the exporter has given up.
+    #[serde(skip_serializing_if = "is_zero")]
     pub failed: u64,
     /// Whether it has sent anything in this run, also before the period.
     pub has_sent: bool,
@@ -166,9 +171,14 @@ impl Report {
     }
 
     /// Replaces the name of each exporter, and limits the result to a short line.
-    pub fn rename_exporters(&mut self, rename: impl Fn(&str) -> String) {
+    pub fn rename_exporters(&mut self, rename: impl Fn(&str) -> Cow<'_, str>) {
         for exporter in self.periods().flat_map(|period| &mut period.signals).flat_map(|flow| &mut flow.exporters) {
-            exporter.name = shorten(&rename(&exporter.name).replace(char::is_control, " "), NAME_LIMIT).into();
+            let name = rename(&exporter.name);
+            let is_short_line = name.len() <= NAME_LIMIT && !name.contains(char::is_control);
+            if is_short_line && *name == *exporter.name {
+                continue;
+            }
+            exporter.name = shorten(&name.replace(char::is_control, " "), NAME_LIMIT).into();
         }
         self.periods().for_each(Period::limit);
     }
@@ -208,11 +218,15 @@ impl Period {
         items.saturating_mul(60) / u64::from(self.seconds())
     }
 
-    /// Returns the memory of the period in bytes.
+    /// Returns the memory that the period needs beyond its own size, in bytes.
     #[must_use]
-    pub fn memory_bytes(&self) -> usize {
-        let exporters = self.exporters().map(|exporter| size_of::<ExporterFlow>() + exporter.name.len() + 16);
-        size_of::<Self>() + self.signals.len() * size_of::<SignalFlow>() + exporters.sum::<usize>()
+    pub fn heap_bytes(&self) -> usize {
+        /// The allocator rounds each name up.
+        const OVERHEAD: usize = 16;
+        let lists = self.signals.iter().map(|flow| &flow.exporters).filter(|exporters| exporters.spilled());
+        let listed: usize = lists.map(SmallVec::capacity).sum();
+        let names: usize = self.exporters().map(|exporter| exporter.name.len() + OVERHEAD).sum();
+        listed * size_of::<ExporterFlow>() + names
     }
 
     fn limit(&mut self) {
@@ -307,4 +321,8 @@ pub fn component_type(id: &str) -> &str {
 /// Returns whether an exporter takes the data anywhere. `debug` counts its items as sent all the same.
 fn has_backend(exporter: &str) -> bool {
     !matches!(component_type(exporter), "nop" | "debug" | "logging")
+}
+
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }

@@ -155,7 +155,7 @@ fn hostile_report_is_cut_to_the_limits() {
     let message = |data: String| CustomMessage { data: data.into(), ..Report::default().encode() };
 
     let mut report = Report::decode(&message(json!({"current": {"signals": [signal, signal]}}).to_string())).unwrap();
-    report.rename_exporters(str::to_owned);
+    report.rename_exporters(|name| name.into());
 
     let [flow] = &report.current.clone().unwrap().signals[..] else { panic!("a signal is there twice") };
     assert_eq!((flow.floor, flow.exporters.len(), flow.exporters[0].delay_seconds), (None, 16, 240));

@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use opamp::data_flow::{
-    Period, Report, Signal, Trouble,
+    Floor, Period, Report, Signal, Trouble,
     meter::{ExporterReading, Meter, SignalReading},
 };
 use opamp_operator_api::{
@@ -169,7 +169,10 @@ impl Site {
             collector.restart(revision, self.runs);
         }
         collector.count(self.backend);
-        let Some(report) = collector.report().filter(|_| agent.is_connected() && !agent.is_unknown()) else { return };
+        let Some(report) = collector.report() else { return };
+        if !agent.is_connected() || agent.is_unknown() {
+            return;
+        }
         let attempt = self.fleet.rollout().internal.attempt_epoch;
         let state =
             FleetState { good_revision: good_revision(self.fleet.status()), attempt, precision: self.precision };
@@ -426,6 +429,21 @@ fn leader_hears_rarely_of_a_crowd_but_at_once_of_what_decides_a_rollout() {
     site.backend = Backend::Up;
     assert_eq!(site.run(120), Completed);
     assert_eq!(site.edit("dead").run(60), RolledBack);
+}
+
+#[test]
+fn restart_in_a_crowd_is_news_once_and_keeps_the_pauses_of_the_traffic() {
+    let mut site = Site::five();
+    site.precision = Precision::Coarse;
+    let canary = site.canary_of("second");
+    let told = site.fleet.agents[canary].flow.clone().unwrap();
+    let period = told.period.as_ref().unwrap();
+    // The shortest stretch has 4 s, and a run needs two of them.
+    assert!(period.age_seconds < 8);
+    assert_eq!(period.signals[0].floor, Some(Floor { seconds: 4, items: 400 }));
+
+    assert_eq!(site.run(120), Completed);
+    assert_eq!(site.fleet.agents[canary].flow, Some(told));
 }
 
 #[test]

@@ -98,7 +98,7 @@ fn flow(signal: Signal, rate: u64, seconds: u32) -> SignalFlow {
         per_minute: rate * 60,
         floor: (seconds >= 2 * FLOOR_SECONDS).then_some(floor),
         trouble: None,
-        exporters: vec![exporter],
+        exporters: [exporter].into(),
     }
 }
 

@@ -26,6 +26,10 @@ use self::{
     replicas::{Replica, ReplicaCommand},
 };
 
+/// The agents share two cores with what they measure, and would spend a fifth of their time in the allocator of glibc.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The resolution of all figures.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The time in which a replica reads a message, however busy it is.
