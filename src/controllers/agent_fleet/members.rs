@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How often the leader looks for news. During a rollout, a small table is read as often.
-const NEWS_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const NEWS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The longest pause between two passes over a table that changes. A fleet's status is written no more often.
 const MAX_PASS_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,6 +35,8 @@ const PAUSE_PER_AGENT: Duration = Duration::from_micros(10);
 pub struct Members {
     fleets: Arc<FleetContents>,
     version: TableVersion,
+    /// When the pass ended, so that a slow pass still leaves a pause.
+    read_at: Instant,
     pub news: News,
 }
 
@@ -50,11 +52,16 @@ impl Members {
     pub fn read(table: &AgentTable, news: News) -> Self {
         let version = table.version();
         let content = table.content();
-        let members = group_by_fleet(&content.agents);
-        let failing: Vec<_> = content.agents.iter().filter(|it| fails_at_once(it, news.until)).cloned().collect();
-        let failing = group_by_fleet(&failing);
+        let failing = content.agents.iter().filter(|it| fails_at_once(it, news.until)).cloned().collect();
+        let failing = group_by_fleet(failing);
+        let members = group_by_fleet(content.agents);
         let fleets = FleetContents { members, without_object: content.without_object, failing };
-        Self { fleets: Arc::new(fleets), version, news }
+        Self { fleets: Arc::new(fleets), version, read_at: Instant::now(), news }
+    }
+
+    /// Returns whether the next pass is due or has begun, and will bring other reports.
+    pub fn is_being_replaced(&self, table: &AgentTable) -> bool {
+        self.read_at.elapsed() >= MAX_PASS_INTERVAL && !table.version().has_same_reports(self.version)
     }
 
     /// Returns the members of a fleet, ordered by UID.
@@ -105,14 +112,14 @@ pub(super) fn pause_for(agents: usize) -> Duration {
 
 /// Keeps the members of all fleets up to date. Yields the fleets whose members have changed.
 pub(super) fn follow(context: Arc<LeaderContext>) -> impl Stream<Item = Vec<ObjectKey>> {
-    stream::unfold((context, Instant::now()), async |(context, mut read_at)| {
+    stream::unfold(context, async |context| {
         sleep(NEWS_INTERVAL).await;
-        let changed = off_runtime(|| update(&context, &mut read_at));
-        Some((changed, (context, read_at)))
+        let changed = off_runtime(|| update(&context));
+        Some((changed, context))
     })
 }
 
-fn update(context: &LeaderContext, read_at: &mut Instant) -> Vec<ObjectKey> {
+fn update(context: &LeaderContext) -> Vec<ObjectKey> {
     let table = &context.replica.table;
     let mut fleets = context.fleets.store.state();
     fleets.sort_by_cached_key(|fleet| ObjectKey::of(&**fleet));
@@ -122,11 +129,8 @@ fn update(context: &LeaderContext, read_at: &mut Instant) -> Vec<ObjectKey> {
 
     let news = table.review();
     let version = table.version();
-    let members = if version != previous.version && read_at.elapsed() >= pause {
-        let members = Members::read(table, news);
-        // On a busy machine, a pass can take longer than the pause.
-        *read_at = Instant::now();
-        Arc::new(members)
+    let members = if version != previous.version && previous.read_at.elapsed() >= pause {
+        Arc::new(Members::read(table, news))
     } else if version.has_same_reports(previous.version) {
         // The objects of a large fleet change for minutes after a step. They are no news, so no soak waits for them.
         Arc::new(Members { news, ..Members::clone(&previous) })

@@ -11,7 +11,6 @@ use opamp_operator_api::{
     FIELD_MANAGER, ObjectKey, agent_fleet::AgentFleet, reasons::FleetReason, rollout::RolloutPhase,
 };
 use opamp_operator_core::{
-    agent_facts::AgentFacts,
     fleets::{
         LoadedRevision,
         commit::next_commit,
@@ -42,7 +41,8 @@ use tokio_stream::wrappers::WatchStream;
 
 use super::{
     enrollment_faults::{client_ca_fault, issuer_fault},
-    history, members,
+    history,
+    members::{self, Members},
     queries::has_queries,
     rotation,
     trials::others_in_namespace,
@@ -122,8 +122,12 @@ async fn reconcile(fleet: Arc<AgentFleet>, context: Arc<LeaderContext>) -> Recon
     // A plan for a large fleet takes long, so the leader makes none that it could not write.
     if !all.may_roll_back(&fleet) {
         context.fleets.check_write_interval(key)?;
+        // A write of the old members would keep the new ones waiting for a whole interval.
+        if all.is_being_replaced(&replica.table) {
+            return Err(ReconcileError::Postponed(members::NEWS_INTERVAL));
+        }
     }
-    let affected = affected_agents(&fleet, &offer, members, &context).await?;
+    let affected = affected_agents(&fleet, &offer, &all, &context).await?;
     let unchanged = unchanged_offers(key, &context);
     let hold = context.trials.claim(&fleet, affected.as_deref(), &context);
     let observed = ObservedFleetState {
@@ -190,7 +194,7 @@ async fn due_rollback(
         return Ok(None);
     }
     let members = all.of(&key);
-    let affected = affected_agents(fleet, offer, members, context).await?;
+    let affected = affected_agents(fleet, offer, &all, context).await?;
     let unchanged = unchanged_offers(&key, context);
     // Without the current revision, `affected` is unknown, and no agent fails.
     let inputs = RolloutInputs {
@@ -263,7 +267,7 @@ fn finish(fleet: &AgentFleet, result: Result<(), ReconcileError>, context: &Lead
 async fn affected_agents(
     fleet: &AgentFleet,
     offer: &ObservedOffer,
-    members: &[Arc<AgentFacts>],
+    all: &Arc<Members>,
     context: &LeaderContext,
 ) -> Result<Option<Vec<AffectedAgent>>, ReconcileError> {
     // An abort does not depend on the members, so it does not wait until their templates are rendered.
@@ -271,11 +275,10 @@ async fn affected_agents(
         return Ok(None);
     }
     let Some(mut comparison) = comparison(fleet, offer, context) else { return Ok(None) };
-    let members = members.to_vec();
+    let (all, key) = (Arc::clone(all), ObjectKey::of(fleet));
     let compare = move || {
         let deadline = opamp_server::now().instant + COMPARISON_SLICE;
-        let is_complete = comparison.compare(&members, || opamp_server::now().instant < deadline);
-        let affected = if is_complete { Some(comparison.affected(&members)) } else { None };
+        let affected = comparison.affected_while(all.of(&key), || opamp_server::now().instant < deadline);
         (affected, comparison)
     };
     let (affected, comparison) = in_background(compare).await;

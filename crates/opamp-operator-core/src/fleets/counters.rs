@@ -285,14 +285,14 @@ pub type FleetMembers = BTreeMap<ObjectKey, Vec<Arc<AgentFacts>>>;
 
 /// Finds the members of all fleets. `agents` are ordered by UID.
 #[must_use]
-pub fn group_by_fleet(agents: &[Arc<AgentFacts>]) -> FleetMembers {
+pub fn group_by_fleet(agents: Vec<Arc<AgentFacts>>) -> FleetMembers {
     let mut members = BTreeMap::<_, Vec<_>>::new();
     for agent in agents {
         if let Some(fleet) = &agent.fleet {
-            members.entry((&*agent.namespace, &**fleet)).or_default().push(Arc::clone(agent));
+            members.entry((Arc::clone(&agent.namespace), Arc::clone(fleet))).or_default().push(agent);
         }
     }
-    members.into_iter().map(|((namespace, name), members)| (ObjectKey::new(namespace, name), members)).collect()
+    members.into_iter().map(|((namespace, name), members)| (ObjectKey::new(&*namespace, &*name), members)).collect()
 }
 
 /// Compares the members of a fleet with the revisions that it offers.
@@ -339,7 +339,7 @@ mod tests {
         let (current, update) = (Some("3f9a1c2b07".into()), Some("77aa0e1944".into()));
         let offered =
             RevisionReferences { current, update, threshold: Threshold::All, rollout_epoch: 2, attempt: None };
-        let mut members = group_by_fleet(&facts(agents));
+        let mut members = group_by_fleet(facts(agents));
         count(
             &members.remove(&ObjectKey::new("telemetry", "edge")).unwrap_or_default(),
             "edge-uid",

@@ -1,11 +1,7 @@
 //! Finds the members whose offer differs between two revisions. Only they take part in a rollout. Otherwise, agents
 //! that get nothing new could prove a change for the others.
 
-use std::{
-    collections::{HashMap, HashSet},
-    mem,
-    sync::Arc,
-};
+use std::{mem, sync::Arc};
 
 use opamp::{
     InstanceUid, memory::MemoryAccount, messages::AgentCapabilities as Capability, offers::OfferKind,
@@ -72,7 +68,8 @@ pub struct RevisionComparison {
     current: Option<Arc<LoadedRevision>>,
     update: Arc<LoadedRevision>,
     secrets: SecretContent,
-    files: HashMap<InstanceUid, FilesComparison>,
+    /// Ordered by UID like the members, so that a pass reads both in step.
+    files: Vec<FilesComparison>,
     /// The files of the last agent in both revisions. The next agent probably gets the same ones.
     last_files: Vec<Arc<AgentFiles>>,
     unaccepted: Vec<(InstanceUid, OfferKind)>,
@@ -80,18 +77,18 @@ pub struct RevisionComparison {
 
 /// The result for the files of one agent. It is valid while the agent has these attributes.
 struct FilesComparison {
+    uid: InstanceUid,
     attributes: Attributes,
     is_changed: bool,
     error: Option<Arc<str>>,
-    /// `None` until the agent is found to be affected.
-    bucket: Option<Bucket>,
+    bucket: Bucket,
 }
 
 impl RevisionComparison {
     /// Creates a comparison without results. `current` is `None` for the first revision of a fleet.
     #[must_use]
     pub fn new(current: Option<Arc<LoadedRevision>>, update: Arc<LoadedRevision>, secrets: SecretContent) -> Self {
-        Self { current, update, secrets, files: HashMap::new(), last_files: Vec::new(), unaccepted: Vec::new() }
+        Self { current, update, secrets, files: Vec::new(), last_files: Vec::new(), unaccepted: Vec::new() }
     }
 
     /// Returns whether both compare the same revisions, so that the results of one are valid for the other.
@@ -106,63 +103,66 @@ impl RevisionComparison {
         (self.current.as_ref().map(|current| current.hash().short()), self.update.hash().short())
     }
 
-    /// Compares the files of further members while `has_time` returns true. Returns whether all are compared.
-    pub fn compare(&mut self, members: &[Arc<AgentFacts>], has_time: impl Fn() -> bool) -> bool {
-        for agent in members.iter().filter(|agent| !agent.is_pending) {
-            if self.files.get(&agent.uid).is_some_and(|files| files.attributes == agent.attributes) {
-                continue;
-            }
-            let files = self.compare_files(agent);
-            self.files.insert(agent.uid, files);
-            if !has_time() {
-                self.last_files.clear();
-                return false;
-            }
-        }
-        true
+    /// Returns the affected members in the same order. `members` are ordered by UID.
+    pub fn affected(&mut self, members: &[Arc<AgentFacts>]) -> Vec<AffectedAgent> {
+        // With endless time, there is always a result.
+        self.affected_while(members, || true).unwrap_or_default()
     }
 
-    /// Returns the affected members in the same order.
-    pub fn affected(&mut self, members: &[Arc<AgentFacts>]) -> Vec<AffectedAgent> {
-        if self.files.len() > members.len() {
-            let current: HashSet<_> = members.iter().map(|agent| agent.uid).collect();
-            self.files.retain(|uid, _| current.contains(uid));
-        }
-        // Rendering needs the rest of `self`.
-        let mut known = mem::take(&mut self.files);
+    /// Like [`Self::affected`], but returns `None` if `has_time` returns false after a rendering. The next call goes on
+    /// from there.
+    pub fn affected_while(
+        &mut self,
+        members: &[Arc<AgentFacts>],
+        has_time: impl Fn() -> bool,
+    ) -> Option<Vec<AffectedAgent>> {
+        let mut known = mem::replace(&mut self.files, Vec::with_capacity(members.len())).into_iter().peekable();
         let changed_sections = self.changed_sections();
-        let update = self.update.hash().short();
-        let mut affected = Vec::new();
+        let mut affected = Vec::with_capacity(members.len());
         self.unaccepted.clear();
         for agent in members.iter().filter(|agent| !agent.is_pending) {
-            let files = known.entry(agent.uid).or_insert_with(|| self.compare_files(agent));
-            if files.attributes != agent.attributes {
-                *files = self.compare_files(agent);
-            }
-            let gets_files = agent.accepts_remote_config() && files.is_changed;
-            let gets_settings = changed_sections.iter().any(|section| agent.capabilities.has(*section));
-            let may_be_affected = agent.lacks_attributes && agent.is_unknown();
-            let has_new_packages = self.has_new_packages(agent);
-            let gets_packages = has_new_packages && OfferKind::Packages.is_accepted_with(agent.capabilities);
-            let changed_kinds = u8::from(gets_files) + u8::from(gets_settings) + u8::from(gets_packages);
-            if changed_kinds > 0 || may_be_affected {
-                affected.push(AffectedAgent {
-                    agent: Arc::clone(agent),
-                    bucket: *files.bucket.get_or_insert_with(|| Bucket::of(&agent.uid, &update)),
-                    gets_settings,
-                    changed_kinds,
-                    error: if gets_files { files.error.clone() } else { None },
-                });
-            } else if files.is_changed {
-                self.unaccepted.push((agent.uid, OfferKind::RemoteConfig));
-            } else if has_new_packages {
-                self.unaccepted.push((agent.uid, OfferKind::Packages));
+            // These agents have left.
+            while known.next_if(|files| files.uid < agent.uid).is_some() {}
+            let files = known.next_if(|files| files.uid == agent.uid).filter(|it| it.attributes == agent.attributes);
+            let needs_rendering = files.is_none();
+            let files = files.unwrap_or_else(|| self.compare_files(agent));
+            affected.extend(self.effect_on(agent, &files, &changed_sections));
+            self.files.push(files);
+            if needs_rendering && !has_time() {
+                self.files.extend(known);
+                self.last_files.clear();
+                return None;
             }
         }
-        self.files = known;
         // No memory account pays for these files.
         self.last_files.clear();
-        affected
+        Some(affected)
+    }
+
+    /// Returns `None` if the agent gets nothing new, and notes if that is for lack of a capability.
+    fn effect_on(
+        &mut self,
+        agent: &Arc<AgentFacts>,
+        files: &FilesComparison,
+        changed_sections: &[Capability],
+    ) -> Option<AffectedAgent> {
+        let gets_files = agent.accepts_remote_config() && files.is_changed;
+        let gets_settings = changed_sections.iter().any(|section| agent.capabilities.has(*section));
+        let may_be_affected = agent.lacks_attributes && agent.is_unknown();
+        let has_new_packages = self.has_new_packages(agent);
+        let gets_packages = has_new_packages && OfferKind::Packages.is_accepted_with(agent.capabilities);
+        let changed_kinds = u8::from(gets_files) + u8::from(gets_settings) + u8::from(gets_packages);
+        if changed_kinds > 0 || may_be_affected {
+            let error = if gets_files { files.error.clone() } else { None };
+            let bucket = files.bucket;
+            return Some(AffectedAgent { agent: Arc::clone(agent), bucket, gets_settings, changed_kinds, error });
+        }
+        if files.is_changed {
+            self.unaccepted.push((agent.uid, OfferKind::RemoteConfig));
+        } else if has_new_packages {
+            self.unaccepted.push((agent.uid, OfferKind::Packages));
+        }
+        None
     }
 
     /// Returns the members that the last call of [`Self::affected`] has left out only because they do not accept this
@@ -190,7 +190,8 @@ impl RevisionComparison {
         let update = self.files_for(&self.update, &agent.uid, attributes);
         let current_offer = current.as_ref().map_or(&Ok(None), |files| &files.offer);
         let comparison = FilesComparison {
-            bucket: None,
+            uid: agent.uid,
+            bucket: Bucket::of(&agent.uid, &self.update.hash().short()),
             attributes: agent.attributes.clone(),
             is_changed: is_changed(current_offer, &update.offer),
             error: update.offer.as_ref().err().map(|error| shorten(&error.to_string(), FAILURE_LIMIT).into()),
@@ -267,6 +268,19 @@ mod tests {
             assert!(affected.iter().all(|member| !member.gets_settings && member.changed_kinds == 1), "{case}");
             assert_eq!(comparison.unaccepted().len(), usize::from(case == "accepts no files"), "{case}");
         }
+    }
+
+    #[test]
+    fn interrupted_comparison_renders_each_member_once_while_others_join_and_leave() {
+        let mut comparison = RevisionComparison::new(Some(template("a: 1")), template("a: 2"), SecretContent::Offered);
+        let mut has_finished = |numbers: &[u32]| {
+            let members = facts(numbers.iter().copied().map(member));
+            comparison.affected_while(&members, || false).map(|affected| affected.len())
+        };
+        // Each call has the time for one rendering.
+        assert_eq!([has_finished(&[2, 4]), has_finished(&[2, 4]), has_finished(&[2, 4])], [None, None, Some(2)]);
+        assert_eq!([has_finished(&[1, 2, 4]), has_finished(&[1, 2, 4])], [None, Some(3)]);
+        assert_eq!([has_finished(&[3, 4]), has_finished(&[3, 4])], [None, Some(2)]);
     }
 
     #[test]

@@ -30,7 +30,7 @@ const JOIN_PERIOD: Duration = Duration::from_secs(5);
 
 /// Older news means that the replicas or the leader are still busy with the answers to earlier waves. Without load, it
 /// is up to two seconds old.
-const MAX_NEWS_AGE_FOR_WAVE: Duration = Duration::from_secs(3);
+const MAX_NEWS_AGE_FOR_WAVE: Duration = Duration::from_millis(2_500);
 
 /// What happens to the step.
 pub(super) enum Gate {

@@ -91,7 +91,7 @@ fn first_step(
         return begin(Threshold::up_to(*positions.get(size - 1)?), Vec::new());
     }
     let mut candidates: Vec<_> = affected.iter().filter(|member| member.is_available()).collect();
-    candidates.sort_unstable_by_key(|member| canary_rank(member));
+    candidates.sort_by_cached_key(|member| canary_rank(member));
     begin(Threshold::CANARIES, candidates.iter().take(size).map(|member| member.agent.uid).collect())
 }
 
