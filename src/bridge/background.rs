@@ -3,7 +3,10 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use opamp::{InstanceUid, session::SILENCE_LIMIT};
+use opamp::{
+    InstanceUid,
+    session::{Channel, SILENCE_LIMIT},
+};
 use opamp_operator_core::{
     agent_summary::AgentSummary,
     fleets::{FleetSnapshot, threshold_change::ThresholdChange},
@@ -101,14 +104,20 @@ impl Bridge {
     /// Updates the agents that may get something else from the new fleets.
     async fn follow_fleets(&self, previous: &FleetSnapshot, fleets: &FleetSnapshot) {
         let change = ThresholdChange::between(previous, fleets);
+        let mut due = Vec::new();
         in_batches(self.agents.uids(), |uid| {
-            // An agent that has moved here may wait until this replica has caught up with its previous one.
-            let may_wait = || self.agents.inspect(uid, |state| state.assignment.deadline().is_some()) == Some(true);
-            if change.as_ref().is_none_or(|change| change.affects(&uid)) || may_wait() {
-                self.reconcile(uid);
-            }
+            let is_affected = change.as_ref().is_none_or(|change| change.affects(&uid));
+            self.agents.inspect(uid, |state| {
+                // An agent that has moved here may wait until this replica has caught up with its previous one.
+                if is_affected || state.assignment.deadline().is_some() {
+                    due.push((state.session.channel().and_then(Channel::socket), uid));
+                }
+            });
         })
         .await;
+        // The offers for one gateway then share their writes, and so do the answers.
+        due.sort_unstable();
+        in_batches(due, |(_, uid)| self.reconcile(uid)).await;
     }
 
     /// Updates an agent whose object has changed. If it was denied, also updates all who use its certificate.
