@@ -12,9 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use opamp::data_flow::meter::READING_INTERVAL;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{task::JoinSet, time::interval};
 
 use crate::harness::{
     Operator, OwnSupervisor, Supervisor, http,
@@ -107,8 +108,9 @@ async fn read(metrics: SocketAddr) -> Result<(BTreeMap<String, f64>, Duration), 
 /// Counts the runs. With the machine's folder and a file, it also records them there.
 async fn keep_watching(metrics: SocketAddr, runs: Arc<AtomicU64>, recording: Option<(PathBuf, PathBuf)>) {
     let (mut last_uptime, mut recordings) = (Duration::MAX, Vec::<Recording>::new());
+    let mut readings = interval(READING_INTERVAL);
     loop {
-        sleep(Duration::from_secs(2)).await;
+        readings.tick().await;
         let Ok((samples, uptime)) = read(metrics).await else { continue };
         if uptime < last_uptime {
             runs.fetch_add(1, Ordering::Relaxed);

@@ -128,7 +128,9 @@ impl<'a> Story<'a> {
         for (agents, what) in parts.into_iter().filter(|(agents, _)| *agents > 0) {
             text = format!("{text}; {agents} {what}");
         }
-        if let Some(query) = self.query(QueryResult::Pending).filter(|_| pending == 0) {
+        if pending == 0
+            && let Some(query) = self.query(QueryResult::Pending)
+        {
             text = format!("{text}; query {} has no result yet", query.name);
         }
         text
