@@ -3,6 +3,8 @@
 //! The escape is the last filter of each value that a tag prints. So comparisons and the author's filters see the real
 //! value, and a `${env:NAME}` in the text of the template stays a reference.
 
+use std::ops::Range;
+
 use minijinja::machinery::Token;
 use serde::{Deserialize, Serialize};
 
@@ -35,10 +37,8 @@ pub(super) fn with_escapes(source: &str) -> String {
     let mut copied = 0;
     for tag in tags(source) {
         // An author who replaces `$` has taken care of it. A second escape would change the value.
-        if tag.kind == TagKind::Statement || replacement_of_dollar(&tag).is_some() {
-            continue;
-        }
-        for end in ends_of_printed_values(&tag) {
+        for value in printed_values(&tag).into_iter().filter(|value| own_replacement(&tag, value).is_none()) {
+            let end = tag.ends[value.end - 1];
             escaped.push_str(&source[copied..end]);
             escaped.push_str(ESCAPE);
             copied = end;
@@ -50,16 +50,34 @@ pub(super) fn with_escapes(source: &str) -> String {
 /// Returns the lines of the tags that escape a value by hand.
 #[must_use]
 pub fn lines_with_own_escape(source: &str) -> Vec<usize> {
-    let escapes_a_value = |tag: &Tag<'_>| {
-        tag.kind == TagKind::Output
-            && replacement_of_dollar(tag) == Some("$$")
-            && !ends_of_printed_values(tag).is_empty()
-    };
+    let escapes_a_value = |tag: &Tag<'_>| printed_values(tag).iter().any(|it| own_replacement(tag, it) == Some("$$"));
     tags(source).into_iter().filter(escapes_a_value).map(|tag| tag.line).collect()
 }
 
-fn replacement_of_dollar<'a>(tag: &'a Tag<'_>) -> Option<&'a str> {
-    tag.tokens.windows(5).find_map(|tokens| match tokens {
+/// Returns what the author puts in place of `$`: in the filters of a value, or in those of the brackets around it.
+fn own_replacement<'a>(tag: &'a Tag<'_>, value: &Range<usize>) -> Option<&'a str> {
+    if let Some(replacement) = replacement_of_dollar(&tag.tokens[value.clone()]) {
+        return Some(replacement);
+    }
+    let mut open_brackets = 0_usize;
+    for (index, token) in tag.tokens.iter().enumerate().skip(value.end) {
+        match token {
+            Token::ParenOpen | Token::BracketOpen => open_brackets += 1,
+            Token::ParenClose | Token::BracketClose if open_brackets > 0 => open_brackets -= 1,
+            Token::ParenClose | Token::BracketClose => {
+                let group = &tag.tokens[index..];
+                if let Some(replacement) = replacement_of_dollar(&group[..operand_length(group)]) {
+                    return Some(replacement);
+                }
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+fn replacement_of_dollar<'a>(tokens: &'a [Token<'_>]) -> Option<&'a str> {
+    tokens.windows(5).find_map(|tokens| match tokens {
         [Token::Ident("replace"), Token::ParenOpen, old, Token::Comma, new] if constant(old) == Some("$") => {
             constant(new)
         }
@@ -67,9 +85,12 @@ fn replacement_of_dollar<'a>(tag: &'a Tag<'_>) -> Option<&'a str> {
     })
 }
 
-/// Returns the offset after the last filter of each value that can reach the output.
-fn ends_of_printed_values(tag: &Tag<'_>) -> Vec<usize> {
-    let mut ends = Vec::new();
+/// Returns the tokens of each value that can reach the output, with its filters.
+fn printed_values(tag: &Tag<'_>) -> Vec<Range<usize>> {
+    if tag.kind == TagKind::Statement {
+        return Vec::new();
+    }
+    let mut values = Vec::new();
     let mut start = 0;
     while start < tag.tokens.len() {
         let (before, rest) = tag.tokens.split_at(start);
@@ -79,11 +100,11 @@ fn ends_of_printed_values(tag: &Tag<'_>) -> Vec<usize> {
         }
         let length = operand_length(rest);
         if is_printed(before, &rest[length..]) {
-            ends.push(tag.ends[start + length - 1]);
+            values.push(start..start + length);
         }
         start += length;
     }
-    ends
+    values
 }
 
 /// Returns the number of tokens of a variable with its keys and its filters.
@@ -142,6 +163,9 @@ mod tests {
             ("{{ values.key if agent.uid == 'uid' else 'b' }}", "p$$"),
             ("{{ values | tojson | replace(' ', '') }}", r#"{"key":"p$$","token":"a$$$$b$${c}"}"#),
             ("{{ values.key | replace('$', '$$') | tojson }}", r#""p$$""#),
+            ("{{ values.key | replace('$', '%24') ~ ':' ~ values.key }}", "p%24:p$$"),
+            ("{{ values.key ~ (values.key | trim) | replace('$', '$$') }}", "p$$p$$"),
+            ("{{ ((values.key) ~ values.key) | replace('$', '$$') ~ values.key }}", "p$$p$$p$$"),
         ] {
             assert_eq!(render(source).as_deref(), Ok(expected), "{source}");
         }
