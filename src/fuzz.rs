@@ -8,18 +8,24 @@ use std::iter;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
+use jiff::Timestamp;
 use k8s_openapi::api::{
     coordination::v1::Lease,
     core::v1::{ConfigMap, Secret},
 };
 use kube::core::PartialObjectMeta;
-use opamp::reports::Attributes;
+use opamp::{
+    data_flow::{EXPORTERS_LIMIT, Report, Signal},
+    messages::CustomMessage,
+    reports::Attributes,
+};
 use opamp_operator_api::{
     agent_fleet::AgentFleet, agent_package::AgentPackage, connection_settings::ConnectionSettings, identity::Identity,
     remote_config::RemoteConfig,
 };
 use opamp_operator_core::{
     agent_summary::ObservedAgent,
+    data_flow::comparison::Comparison,
     revisions::{
         secret_redactor::{REDACTED, SecretRedactor},
         template::{MAX_RENDERED, Template, agent_value, texts_value},
@@ -143,6 +149,18 @@ pub fn object(input: &[u8]) {
     decode::<Lease>(json);
 }
 
+/// Reads a report about data, and compares its periods. What remains must be within the limits.
+pub fn report(input: &[u8]) {
+    let message = CustomMessage { data: Bytes::copy_from_slice(input), ..Report::default().encode() };
+    let Some(mut report) = Report::decode(&message) else { return };
+    report.rename_exporters(|name| name.into());
+    let Some(current) = &report.current else { return };
+    assert!(current.exporters().count() <= Signal::ALL.len() * EXPORTERS_LIMIT);
+    for finding in Comparison::of(current, report.before.as_ref(), Timestamp::UNIX_EPOCH).findings {
+        assert!(finding.message.len() < 400 && !finding.message.contains(char::is_control), "{:?}", finding.message);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use input_cost::run_corpus;
@@ -167,6 +185,11 @@ mod tests {
     #[test]
     fn effective_config_decoder_handles_the_mutated_corpus() {
         run_corpus("effective_config", effective_config);
+    }
+
+    #[test]
+    fn report_decoder_handles_the_mutated_corpus() {
+        run_corpus("report", report);
     }
 
     #[test]
