@@ -157,13 +157,6 @@ impl DataFlow {
     }
 }
 
-impl Drop for DataFlow {
-    /// A rollout waits for the counters of an agent that announces them.
-    fn drop(&mut self) {
-        self.client.update(|status| status.custom_capabilities.clear());
-    }
-}
-
 impl Run {
     fn record(&mut self, page: &str) {
         let reading = counters::reading(page, &self.routes);

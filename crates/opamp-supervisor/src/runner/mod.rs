@@ -50,6 +50,8 @@ pub struct Runner<'a> {
     data_flow: Option<DataFlow>,
     /// Whether a reader that the supervisor adds leaves port 8888 in place. It does until another process has that.
     keeps_default_reader: bool,
+    /// The last launch that was invalid only because of the reader for the counters. Its release runs without that.
+    refused_with_counters: Option<Launch>,
 }
 
 /// What the runner has waited for.
@@ -77,6 +79,7 @@ impl<'a> Runner<'a> {
             build,
             data_flow: data_flow.ok().flatten(),
             keeps_default_reader: true,
+            refused_with_counters: None,
         };
         runner.report_description();
         runner.report_health(Health::Starting);
@@ -227,7 +230,7 @@ impl<'a> Runner<'a> {
     /// several collectors can share the machine.
     fn give_up_default_reader(&mut self, release: &Release, failed: &Launch) -> bool {
         let readers = AddedReaders { keeps_default: false, ..self.added_readers() };
-        let prepared = self.host.prepare(release, self.client.instance_uid(), readers).ok().flatten();
+        let prepared = self.prepare_with(release, readers).ok().flatten();
         if prepared.is_none_or(|prepared| prepared.launch == *failed) {
             return false;
         }
@@ -236,15 +239,15 @@ impl<'a> Runner<'a> {
         true
     }
 
-    /// Reads no counters from now on, if a release that is invalid becomes valid that way. An old collector does not know
-    /// the settings of the reader, and a small one may not expand variables.
+    /// Leaves out the reader for the counters, if a release that is invalid becomes valid that way. An old collector does
+    /// not know its settings, and a small one may not expand variables. The server hears that there are no counters.
     async fn give_up_counters(&mut self, release: &Release, failed: &Launch) -> bool {
         if self.data_flow.is_none() {
             return false;
         }
         let readers = AddedReaders { serves_counters: false, ..self.added_readers() };
         let Ok(Some(prepared)) = self.host.prepare(release, self.client.instance_uid(), readers) else { return false };
-        if self.host.validate(&prepared.launch).await.is_err() {
+        if prepared.launch == *failed || self.host.validate(&prepared.launch).await.is_err() {
             return false;
         }
         // The failure may have had another cause, which has passed.
@@ -252,7 +255,7 @@ impl<'a> Runner<'a> {
             return false;
         }
         tracing::warn!("The collector refuses the reader for its counters, so rollouts cannot check its data");
-        self.data_flow = None;
+        self.refused_with_counters = Some(failed.clone());
         true
     }
 
@@ -261,7 +264,17 @@ impl<'a> Runner<'a> {
     }
 
     fn prepare(&self, release: &Release) -> Result<Option<Prepared>, PrepareError> {
-        self.host.prepare(release, self.client.instance_uid(), self.added_readers())
+        self.prepare_with(release, self.added_readers())
+    }
+
+    fn prepare_with(&self, release: &Release, readers: AddedReaders) -> Result<Option<Prepared>, PrepareError> {
+        let uid = self.client.instance_uid();
+        match self.host.prepare(release, uid, readers)? {
+            Some(prepared) if Some(&prepared.launch) == self.refused_with_counters.as_ref() => {
+                self.host.prepare(release, uid, AddedReaders { serves_counters: false, ..readers })
+            }
+            prepared => Ok(prepared),
+        }
     }
 
     /// Stops the agent for good.

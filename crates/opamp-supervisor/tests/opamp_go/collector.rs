@@ -163,6 +163,23 @@ fn a_collector_that_refuses_the_reader_for_its_counters_runs_without_it() {
 }
 
 #[test]
+fn an_update_that_refuses_the_reader_for_the_counters_does_not_turn_them_off_for_good() {
+    let mut site = Site::new();
+    let refuses_reader = "! (grep -q OPAMP_COUNTERS_PORT {config} && grep -q blind {config})";
+    site.machine.file["agent"]["validate"] = json!(["sh", "-c", refuses_reader]);
+    let _supervisor = site.machine.connect(&site.server);
+
+    for (route, has_reader) in [("first", true), ("blind", false), ("first", true)] {
+        site.apply(&site.config(route)).unwrap();
+        let command = fs::read_to_string(site.machine.agent_process().join("cmdline")).unwrap();
+        let config = fs::read_to_string(command.split('\0').rfind(|it| !it.is_empty()).unwrap()).unwrap();
+        assert_eq!(config.contains("OPAMP_COUNTERS_PORT"), has_reader, "{route}");
+        let mut announced = site.server.messages().into_iter().filter_map(|message| message.custom_capabilities);
+        assert!(announced.all(|it| !it.capabilities.is_empty()), "{route}: the capability is withdrawn");
+    }
+}
+
+#[test]
 fn a_local_file_that_cannot_run_alone_does_not_fail_the_offers_before_the_configuration() {
     let mut site = Site::new();
     let part = site.machine.write("local.yaml", "processors: {batch: {}}");
