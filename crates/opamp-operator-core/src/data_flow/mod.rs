@@ -35,8 +35,17 @@ pub struct FlowFacts {
     pub period: Option<Period>,
     /// The result for the agent's revision. `None` if the agent had not applied it.
     pub comparison: Option<Comparison>,
-    /// How many items of each signal arrived in a minute before the last attempt of a rollout began.
-    pub arrivals_before: [u64; Signal::ALL.len()],
+    /// The traffic before the last attempt of a rollout that the replica knew of. `None` until there were counters.
+    pub arrivals_before: Option<ArrivalsBefore>,
+}
+
+/// What arrived at an agent before an attempt of a rollout began.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct ArrivalsBefore {
+    /// The rollout epoch at the start of the attempt.
+    pub attempt: i64,
+    /// The items of each signal in a minute.
+    pub per_minute: [u64; Signal::ALL.len()],
 }
 
 /// What the counters say about the revision that an agent has now.

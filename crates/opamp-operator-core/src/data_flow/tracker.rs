@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use opamp::data_flow::{Period, Report, Signal, SignalFlow, Trouble};
 use opamp_operator_api::agent_fleet::AgentFleet;
 
-use super::{FlowFacts, Measurement, comparison::Comparison, condition::next_reason};
+use super::{ArrivalsBefore, FlowFacts, Measurement, comparison::Comparison, condition::next_reason};
 use crate::{agent_facts::AgentFacts, rollout::progress::OfferProgress};
 
 /// See [`Precision`]. An agent reports at least every 30 s.
@@ -25,8 +25,8 @@ pub struct FlowTracker {
     latest: Option<RevisionPeriod>,
     /// The agent with the last good revision. Any other revision may have lost data, and so excuses nothing.
     baseline: Option<RevisionPeriod>,
-    /// The attempt to which [`FlowFacts::arrivals_before`] belongs.
-    attempt: Option<i64>,
+    /// The leader gets it only with the next news.
+    arrivals_before: Option<ArrivalsBefore>,
     /// When a report last showed that items have left, or else when the first one came.
     active_at: Option<Timestamp>,
 }
@@ -98,19 +98,19 @@ impl FlowTracker {
         } else {
             revision.is_some().then(Comparison::default)
         };
-        let mut arrivals_before = previous.arrivals_before;
-        if self.attempt != Some(fleet.attempt)
+        if self.arrivals_before.is_none_or(|known| known.attempt != fleet.attempt)
             && let Some(current) = &report.current
         {
             let earlier = self.baseline.as_ref().or(self.latest.as_ref()).map(|earlier| &*earlier.period);
-            arrivals_before = arrivals(before.as_deref().or(earlier).unwrap_or(current));
-            self.attempt = Some(fleet.attempt);
+            let per_minute = arrivals(before.as_deref().or(earlier).unwrap_or(current));
+            self.arrivals_before = Some(ArrivalsBefore { attempt: fleet.attempt, per_minute });
         }
         self.latest = report.current.clone().map(|period| RevisionPeriod::new(revision, period));
         self.follow_good_revision(fleet.good_revision);
 
         let reason =
             next_reason(report.current.as_ref(), previous.reason, self.quiet_time(report.current.as_ref(), now));
+        let arrivals_before = self.arrivals_before;
         let mut next =
             FlowFacts { reported_at: Some(now), reason, period: report.current, comparison, arrivals_before };
         keep_floors(&mut next, previous);

@@ -56,6 +56,8 @@ pub(super) enum DataVerdict<'a> {
 pub(super) struct DataCheck<'a> {
     affected: &'a [AffectedAgent],
     update: &'a str,
+    /// The rollout epoch at the start of the attempt.
+    attempt: i64,
     accepted: &'a [AcceptedLoss],
     /// Most rollouts have no finding, and so need no witnesses.
     witnesses: OnceCell<Witnesses<'a>>,
@@ -76,6 +78,7 @@ impl<'a> DataCheck<'a> {
         Some(Self {
             affected: step.affected,
             update: step.rollout.update(),
+            attempt: state.internal.attempt_epoch,
             accepted: &state.internal.accepted_losses,
             witnesses: OnceCell::new(),
             is_canary_step: state.step == 1 && Threshold::of(state) != Threshold::All,
@@ -160,7 +163,7 @@ impl<'a> DataCheck<'a> {
         if agent.revision.as_ref().is_some_and(|revision| revision.since < self.step_started_at) {
             return None;
         }
-        if self.witnesses().explain_fewer_arrivals(finding.signal) {
+        if self.witnesses().explain_fewer_arrivals(agent, finding.signal) {
             return None;
         }
         let held = self.hold(change_of(finding.signal), finding)?;
@@ -176,7 +179,7 @@ impl<'a> DataCheck<'a> {
     }
 
     fn witnesses(&self) -> &Witnesses<'a> {
-        self.witnesses.get_or_init(|| Witnesses::of(self.affected, self.update, self.now))
+        self.witnesses.get_or_init(|| Witnesses::of(self.affected, self.update, self.attempt, self.now))
     }
 }
 

@@ -1,7 +1,5 @@
 //! Adds up what the counters say about the agents in a step.
 
-use std::collections::BTreeSet;
-
 use opamp_operator_api::{
     data_check::{AcceptedLoss, DataFlowResult, DataFlowStatus},
     reasons::FleetReason,
@@ -15,8 +13,6 @@ use crate::agent_facts::AgentFacts;
 pub(super) struct DataResults {
     /// The agents that hold the rollout up.
     pub held: i64,
-    /// Why they do.
-    pub losses: BTreeSet<AcceptedLoss>,
     /// The first of them, in words. An outage comes before a change, because it can look like one.
     example: Option<(AcceptedLoss, String)>,
     /// The agents whose result is open.
@@ -37,9 +33,9 @@ impl DataResults {
             DataVerdict::Lost(_) => self.lost += 1,
             DataVerdict::Held(loss, finding) => {
                 self.held += 1;
-                let is_first_of_its_kind = self.losses.insert(loss);
-                let is_first_outage = is_first_of_its_kind && loss == AcceptedLoss::Outage;
-                if self.example.is_none() || is_first_outage {
+                let shown = self.example.as_ref().map(|(shown, _)| *shown);
+                let is_first_outage = loss == AcceptedLoss::Outage && shown != Some(AcceptedLoss::Outage);
+                if shown.is_none() || is_first_outage {
                     let name =
                         agent.attributes.get("host.name").map_or_else(|| format!("agent {}", agent.uid), String::from);
                     self.example = Some((loss, format!("on {name}, {}", finding.message)));
@@ -48,13 +44,18 @@ impl DataResults {
         }
     }
 
-    /// Returns why the step waits, if `failed` other agents leave too little of what it tolerates.
-    pub fn obstacle(&self, failed: i64, tolerated: i64) -> Option<FleetReason> {
+    /// Returns the loss that the status shows, if `failed` other agents leave too little of what the step tolerates.
+    pub fn shown_loss(&self, failed: i64, tolerated: i64) -> Option<AcceptedLoss> {
         if failed + self.held <= tolerated {
             return None;
         }
-        let (loss, _) = self.example.as_ref()?;
-        Some(if *loss == AcceptedLoss::Outage { FleetReason::BackendDown } else { FleetReason::DataChanged })
+        self.example.as_ref().map(|(loss, _)| *loss)
+    }
+
+    /// Returns why the step waits, if it does so for [a loss](Self::shown_loss).
+    pub fn obstacle(&self, failed: i64, tolerated: i64) -> Option<FleetReason> {
+        let loss = self.shown_loss(failed, tolerated)?;
+        Some(if loss == AcceptedLoss::Outage { FleetReason::BackendDown } else { FleetReason::DataChanged })
     }
 
     /// Returns `status.rollout.dataFlow`. `None` while no agent runs the update.

@@ -313,7 +313,9 @@ impl Planner<'_> {
             Gate::Pass(next) => self.pass(next, affected),
             Gate::PassByCommand(next) => {
                 self.rollout.accept_failures();
-                self.rollout.accept_losses(&results.data.losses);
+                if let Some(loss) = results.data.shown_loss(results.counts.failed, results.tolerated) {
+                    self.rollout.accept_loss(loss);
+                }
                 self.pass(next, affected)
             }
         }

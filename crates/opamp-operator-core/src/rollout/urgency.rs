@@ -5,6 +5,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use opamp_operator_api::{
     agent_fleet::AgentFleet,
+    data_check::DataFlowResult,
     duration,
     rollout::{RolloutCounts, RolloutPhase, RolloutVerb},
 };
@@ -33,6 +34,11 @@ pub fn may_roll_back(fleet: &AgentFleet, failing: &[Arc<AgentFacts>], now: Times
     let at_most = failed.saturating_add(i64::try_from(with_update).unwrap_or(i64::MAX));
     if with_update > 0 && at_most > fleet.spec.rollout.tolerated_failures(given, affected) {
         return true;
+    }
+    // Its agents stay pending for as long as it waits, which may be days.
+    let data = rollout.data_flow.as_ref().map(|data| data.result);
+    if matches!(data, Some(DataFlowResult::Changed | DataFlowResult::BackendDown)) {
+        return false;
     }
     // An agent that is unhealthy, gone or silent fails at its deadline, and none lies before this one.
     let progress_deadline = duration::parse(&fleet.spec.rollout.progress_deadline).unwrap_or_default();

@@ -31,8 +31,10 @@ pub(super) struct Witnesses<'a> {
     peers: HashMap<Topic<'a>, Testimony>,
     /// Those with the update whose exporter has worked with it. Its endpoint and its credentials are right.
     proven: HashMap<Topic<'a>, Testimony>,
-    /// The peers whose reports are missing for the moment.
+    /// The peers in the sample whose reports are missing for the moment.
     silent: usize,
+    /// The rollout epoch at the start of the attempt.
+    attempt: i64,
     traffic: [Traffic; Signal::ALL.len()],
 }
 
@@ -55,13 +57,25 @@ struct Testimony {
 /// How the arrivals of one signal have changed since the attempt began, in items per minute.
 #[derive(Default)]
 struct Traffic {
-    /// What the agents with the finding [`Symptom::LessArrives`] lack.
-    deficit: i128,
+    /// What each agent with the finding [`Symptom::LessArrives`] lacks, in ascending order.
+    deficits: Vec<i128>,
     /// The change at each other agent, in ascending order.
     changes: Vec<i128>,
+    /// The sums of both lists. Thousands of agents may ask for them.
+    totals: Totals,
     /// The peers that had traffic, and those of them that get less than a third of it.
     busy_peers: usize,
     quiet_peers: usize,
+}
+
+/// Sums in which the most extreme agent counts like the second one, because it may lie.
+#[derive(Default)]
+struct Totals {
+    gains: i128,
+    losses: i128,
+    /// All deficits except the largest.
+    other_deficits: i128,
+    second_deficit: i128,
 }
 
 /// What the witnesses say about a trouble.
@@ -77,20 +91,32 @@ pub(super) enum Opinion {
 
 impl<'a> Witnesses<'a> {
     /// Asks the affected agents. `update` is the short hash of the update revision.
-    pub fn of(affected: &'a [AffectedAgent], update: &str, now: Timestamp) -> Self {
-        let mut witnesses = Self::default();
+    pub fn of(affected: &'a [AffectedAgent], update: &str, attempt: i64, now: Timestamp) -> Self {
+        let mut witnesses = Self { attempt, ..Self::default() };
         let (mut peers, mut updated) = (0, 0);
         for agent in affected.iter().map(|member| &*member.agent) {
             let is_peer = agent.revision.as_ref().is_some_and(|revision| *revision.hash != *update);
             if is_peer && is_silent(agent, now) {
-                witnesses.silent += 1;
+                witnesses.silent += usize::from(peers < SAMPLE_SIZE);
+                peers += 1;
                 continue;
             }
             if !agent.is_connected() {
                 continue;
             }
             let Measurement::Taken(period, comparison) = agent.measurement() else { continue };
-            witnesses.add_traffic(agent, period, &comparison.findings, update);
+            for signal in Signal::ALL {
+                let has_less = |it: &Finding| it.symptom == Symptom::LessArrives && it.signal == signal;
+                let arrivals = Arrivals::of(agent, signal, attempt);
+                let traffic = &mut witnesses.traffic[signal as usize];
+                if comparison.findings.iter().any(has_less) {
+                    traffic.deficits.push(arrivals.deficit());
+                } else if is_peer {
+                    traffic.add_peer(arrivals);
+                } else {
+                    traffic.changes.push(arrivals.change());
+                }
+            }
             if is_peer && peers < SAMPLE_SIZE {
                 peers += 1;
                 witnesses.add_peer(period);
@@ -103,7 +129,7 @@ impl<'a> Witnesses<'a> {
             testimony.reaction_times.sort_unstable();
             testimony.shares.sort_unstable();
         }
-        witnesses.traffic.iter_mut().for_each(|traffic| traffic.changes.sort_unstable());
+        witnesses.traffic.iter_mut().for_each(Traffic::add_up);
         witnesses
     }
 
@@ -119,23 +145,6 @@ impl<'a> Witnesses<'a> {
     fn add_updated(&mut self, period: &'a Period) {
         for flow in &period.signals {
             add_exporters(&mut self.proven, flow, |exporter| exporter.has_sent);
-        }
-    }
-
-    fn add_traffic(&mut self, agent: &AgentFacts, period: &Period, findings: &[Finding], update: &str) {
-        let Some(facts) = &agent.flow else { return };
-        let is_peer = agent.revision.as_ref().is_some_and(|revision| *revision.hash != *update);
-        for (signal, traffic) in Signal::ALL.into_iter().zip(&mut self.traffic) {
-            let before = facts.arrivals_before[signal as usize];
-            let now = period.signal(signal).map_or(0, |flow| flow.per_minute);
-            let change = i128::from(now) - i128::from(before);
-            if findings.iter().any(|finding| finding.symptom == Symptom::LessArrives && finding.signal == signal) {
-                traffic.deficit -= change.min(0);
-                continue;
-            }
-            traffic.changes.push(change);
-            traffic.busy_peers += usize::from(is_peer && before > 0);
-            traffic.quiet_peers += usize::from(is_peer && now < before / 3);
         }
     }
 
@@ -167,24 +176,71 @@ impl<'a> Witnesses<'a> {
         if shares.len() < QUORUM { None } else { median(shares) }
     }
 
-    /// Returns whether the update is not why less of a signal arrives: the senders have moved to other agents, or send
-    /// less to all of them.
-    pub fn explain_fewer_arrivals(&self, signal: Signal) -> bool {
+    /// Returns whether the update is not why less of a signal arrives at an agent: the senders have moved to other
+    /// agents, or send less to all of them.
+    pub fn explain_fewer_arrivals(&self, agent: &AgentFacts, signal: Signal) -> bool {
         let traffic = &self.traffic[signal as usize];
         if traffic.busy_peers >= QUORUM && 2 * traffic.quiet_peers > traffic.busy_peers {
             return true;
         }
-        // The largest gain and the largest loss count like the second largest.
-        let (lowest, highest) = match traffic.changes[..] {
+        let Totals { gains, losses, other_deficits, second_deficit } = traffic.totals;
+        // An agent is believed about itself.
+        let deficit = other_deficits + second_deficit.max(Arrivals::of(agent, signal, self.attempt).deficit());
+        // In a large fleet, chance alone gains more than one agent can lack, but it loses as much.
+        gains >= 2 * losses && 3 * (gains - losses) >= deficit
+    }
+}
+
+/// The items of one signal that arrive at one agent in a minute.
+#[derive(Clone, Copy, Default)]
+struct Arrivals {
+    before: u64,
+    now: u64,
+}
+
+impl Arrivals {
+    fn of(agent: &AgentFacts, signal: Signal, attempt: i64) -> Self {
+        let Some(facts) = &agent.flow else { return Self::default() };
+        let now = facts.period.as_ref().and_then(|period| period.signal(signal)).map_or(0, |flow| flow.per_minute);
+        match facts.arrivals_before {
+            Some(before) if before.attempt == attempt => Self { before: before.per_minute[signal as usize], now },
+            // Its numbers are from before the attempt, and nothing has been news since.
+            Some(_) | None => Self { before: now, now },
+        }
+    }
+
+    fn change(self) -> i128 {
+        i128::from(self.now) - i128::from(self.before)
+    }
+
+    fn deficit(self) -> i128 {
+        self.before.saturating_sub(self.now).into()
+    }
+}
+
+impl Traffic {
+    fn add_peer(&mut self, arrivals: Arrivals) {
+        self.changes.push(arrivals.change());
+        self.busy_peers += usize::from(arrivals.before > 0);
+        self.quiet_peers += usize::from(arrivals.now < arrivals.before / 3);
+    }
+
+    fn add_up(&mut self) {
+        self.changes.sort_unstable();
+        let (lowest, highest) = match self.changes[..] {
             [_, lowest, .., highest, _] => (lowest, highest),
             [_, middle, _] => (middle, middle),
             _ => (i128::MIN, i128::MAX),
         };
-        let changes = traffic.changes.iter().map(|change| *change.clamp(&lowest, &highest));
-        let gains: i128 = changes.clone().filter(|change| *change > 0).sum();
-        let losses = gains - changes.sum::<i128>();
-        // In a large fleet, chance alone gains more than one agent can lack, but it loses as much.
-        gains >= 2 * losses && 3 * (gains - losses) >= traffic.deficit
+        for change in self.changes.iter().map(|change| *change.clamp(&lowest, &highest)) {
+            self.totals.gains += change.max(0);
+            self.totals.losses -= change.min(0);
+        }
+        self.deficits.sort_unstable();
+        if let [others @ .., _largest] = &self.deficits[..] {
+            self.totals.other_deficits = others.iter().sum();
+            self.totals.second_deficit = others.last().copied().unwrap_or_default();
+        }
     }
 }
 

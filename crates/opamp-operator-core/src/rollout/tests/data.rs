@@ -20,7 +20,7 @@ use super::fleet::ScriptedFleet;
 use crate::{
     agent_facts::Doubt,
     data_flow::tracker::{FleetState, FlowTracker, Precision},
-    rollout::history::good_revision,
+    rollout::{history::good_revision, urgency::may_roll_back},
 };
 
 /// A collector and its supervisor.
@@ -110,6 +110,10 @@ impl Site {
     /// Returns collectors with this traffic that have run the revision `first` for two minutes. One tries an update
     /// for 30 s, and then all get it.
     fn with(traffic: &[u64]) -> Self {
+        Self::with_precision(traffic, Precision::Fine)
+    }
+
+    fn with_precision(traffic: &[u64], precision: Precision) -> Self {
         let rollout = json!({"steps": [{"agents": 1, "soak": "30s"}, {"agents": "100%"}], "progressDeadline": "10s"});
         let collector = |traffic: &u64| Collector {
             traffic: *traffic,
@@ -123,9 +127,13 @@ impl Site {
         };
         let (fleet, collectors) =
             (ScriptedFleet::with(traffic.len(), &rollout), traffic.iter().map(collector).collect());
-        let mut site = Self { fleet, collectors, backend: Backend::Up, precision: Precision::Fine, runs: 0 };
+        let mut site = Self { fleet, collectors, backend: Backend::Up, precision, runs: 0 };
         site.run(120);
         site
+    }
+
+    fn set_steps(&mut self, steps: serde_json::Value) {
+        self.fleet.fleet.spec.rollout.steps = serde_json::from_value(steps).unwrap();
     }
 
     fn five() -> Self {
@@ -183,11 +191,13 @@ impl Site {
 
     /// The replica forgets all reports.
     fn restart_replica(&mut self) {
-        for number in 0..self.collectors.len() {
-            self.collectors[number].tracker = FlowTracker::default();
-            self.collectors[number].meter.mark_due();
-            self.fleet.agent(number).flow = Some(Arc::default());
-        }
+        (0..self.collectors.len()).for_each(|number| self.restart_tracker(number));
+    }
+
+    fn restart_tracker(&mut self, number: usize) {
+        self.collectors[number].tracker = FlowTracker::default();
+        self.collectors[number].meter.mark_due();
+        self.fleet.agent(number).flow = Some(Arc::default());
     }
 
     fn reached(&self, revision: &str) -> usize {
@@ -248,6 +258,7 @@ fn much_less_data_waits_for_a_user_who_accepts_it_for_all_steps() {
         let status = site.fleet.status().clone();
         assert_eq!((site.run(600), site.reached(revision)), (DataChanged, 1), "{revision}");
         assert_eq!(site.fleet.status().rollout, status.rollout, "new numbers cause no write");
+        assert!(!may_roll_back(&site.fleet.fleet, &[], site.fleet.now), "it must not overtake other fleets");
 
         site.fleet.command(RolloutVerb::Continue(1));
         assert_eq!((site.run(120), site.result()), (Completed, Some(DataFlowResult::Accepted)), "{revision}");
@@ -433,9 +444,9 @@ fn leader_hears_rarely_of_a_crowd_but_at_once_of_what_decides_a_rollout() {
 
 #[test]
 fn restart_in_a_crowd_is_news_once_and_keeps_the_pauses_of_the_traffic() {
-    let mut site = Site::five();
-    site.precision = Precision::Coarse;
+    let mut site = Site::with_precision(&[100; 5], Precision::Coarse);
     let canary = site.canary_of("second");
+    site.run(2);
     let told = site.fleet.agents[canary].flow.clone().unwrap();
     let period = told.period.as_ref().unwrap();
     // The shortest stretch has 4 s, and a run needs two of them.
@@ -466,4 +477,42 @@ fn liar_among_two_witnesses_cannot_roll_a_good_change_back() {
     site.collectors[canary].restart(&"second".into(), 99);
     site.others(canary).next().unwrap().lie = |period| period.signals[0].exporters[0].trouble = None;
     assert_eq!(site.run(200), BackendDown);
+}
+
+#[test]
+fn traffic_that_grew_long_ago_does_not_explain_a_wrong_port() {
+    for precision in [Precision::Fine, Precision::Coarse] {
+        let mut site = Site::with_precision(&[10; 5], precision);
+        site.collectors.iter_mut().for_each(|collector| collector.traffic = 100);
+        site.run(420);
+        assert_eq!((site.edit("port").run(400), site.reached("port")), (DataChanged, 1), "{precision:?}");
+    }
+}
+
+#[test]
+fn agent_that_invents_lost_traffic_does_not_hold_up_a_gateway_whose_senders_have_moved() {
+    let mut site = Site::with(&[100; 6]);
+    site.set_steps(json!([{"agents": 2, "soak": "30s"}, {"agents": "100%"}]));
+    site.fleet.fleet.spec.rollout.max_failures = serde_json::from_value(json!("50%")).unwrap();
+    site.edit("tuned").run(6);
+    let [liar, gateway] = site.fleet.having("tuned")[..] else { panic!("the step has two agents") };
+    site.others(gateway).for_each(|other| other.traffic = 125);
+    site.collectors[gateway].traffic = 0;
+    site.collectors[liar].traffic = 0;
+    site.collectors[liar].before.as_mut().unwrap().signals[0].accepted = 1 << 40;
+    site.restart_tracker(liar);
+    assert_eq!(site.run_until_result().0, Completed);
+}
+
+#[test]
+fn continue_accepts_no_loss_that_the_status_has_not_shown() {
+    let mut site = Site::five();
+    site.set_steps(json!([{"agents": 3, "soak": "Manual"}, {"agents": "100%"}]));
+    site.fleet.fleet.spec.rollout.max_failures = serde_json::from_value(json!("50%")).unwrap();
+    let odd = site.canary_of("second");
+    site.collectors[odd].lie = |period| period.signals[0].exporters[0].sent /= 100;
+    assert_eq!(site.run(120), FleetReason::AwaitingContinue);
+    site.fleet.command(RolloutVerb::Continue(1));
+    site.run(4);
+    assert_eq!((site.reached("second"), &site.fleet.rollout().internal.accepted_losses[..]), (5, &[][..]));
 }
