@@ -494,11 +494,12 @@ fn agent_that_invents_lost_traffic_does_not_hold_up_a_gateway_whose_senders_have
     let mut site = Site::with(&[100; 6]);
     site.set_steps(json!([{"agents": 2, "soak": "30s"}, {"agents": "100%"}]));
     site.fleet.fleet.spec.rollout.max_failures = serde_json::from_value(json!("50%")).unwrap();
-    site.edit("tuned").run(6);
+    site.edit("tuned").run(4);
     let [liar, gateway] = site.fleet.having("tuned")[..] else { panic!("the step has two agents") };
     site.others(gateway).for_each(|other| other.traffic = 125);
     site.collectors[gateway].traffic = 0;
     site.collectors[liar].traffic = 0;
+    site.run(2);
     site.collectors[liar].before.as_mut().unwrap().signals[0].accepted = 1 << 40;
     site.restart_tracker(liar);
     assert_eq!(site.run_until_result().0, Completed);
