@@ -1,9 +1,13 @@
 {{- $rules := .Values.prometheus.rules }}
 {{- if $rules.enabled }}
 {{- $job := `job="opamp-operator"` }}
-{{- $spec := .Files.Get "files/alerts.yaml" | replace $job (printf "%s,namespace=%q" $job .Release.Namespace) | fromYaml }}
+{{- $spec := .Files.Get "files/alerts.yaml" | fromYaml }}
 {{- range $spec.groups }}
 {{- range .rules }}
+{{- /* The metrics of a fleet have the namespace of the fleet. */}}
+{{- if not (contains "by (namespace, fleet)" .expr) }}
+{{- $_ := replace $job (printf "%s,namespace=%q" $job $.Release.Namespace) .expr | set . "expr" }}
+{{- end }}
 {{- $_ := printf "%s#%s" $rules.runbookUrl (lower .alert) | set .annotations "runbook_url" }}
 {{- end }}
 {{- end }}

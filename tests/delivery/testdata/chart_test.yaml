@@ -101,6 +101,10 @@
   expect:
     PrometheusRule/opamp-system/opamp-operator spec.groups.0.rules.0.expr: absent(up{job="opamp-operator",namespace="opamp-system"} == 1)
     PrometheusRule/opamp-system/opamp-operator spec.groups.0.rules.0.annotations.runbook_url: https://example.com/runbook#opampoperatordown
+- it: alerts about the fleets of all namespaces
+  values: {prometheus: {rules: {enabled: true}}}
+  expect:
+    PrometheusRule/opamp-system/opamp-operator spec.groups.0.rules.3.expr: max by (namespace, fleet) (opamp_operator_rollout_step_age_seconds{job="opamp-operator"}) > 7200
 - it: grants only Events in the namespaces of further pods
   values: {rbac: {podEventNamespaces: [shop]}}
   expect:
