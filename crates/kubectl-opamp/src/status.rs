@@ -8,6 +8,7 @@ use futures::StreamExt as _;
 use jiff::Timestamp;
 use kube::ResourceExt as _;
 use opamp_operator_api::{
+    FLEET_LABEL,
     agent::Agent,
     agent_fleet::{AgentFleet, AgentFleetStatus},
     condition::{self, ConditionType},
@@ -211,8 +212,12 @@ fn details(fleet: &AgentFleet) -> Vec<String> {
     if !summary.remedy.is_empty() {
         lines.push(format!("Next: {}", summary.remedy));
     }
-    if let Some(pending @ 1..) = status.agents.and_then(|agents| agents.pending_approval) {
-        let namespace = fleet.namespace().unwrap_or_default();
+    let (agents, namespace) = (status.agents.unwrap_or_default(), fleet.namespace().unwrap_or_default());
+    if let Some(losing @ 1..) = agents.losing_data {
+        let agents = format!("kubectl get agents -n {namespace} -l {FLEET_LABEL}={} -o wide", fleet.name_any());
+        lines.push(format!("{losing} losing data: {agents}"));
+    }
+    if let Some(pending @ 1..) = agents.pending_approval {
         lines.push(format!("{pending} waiting for approval: kubectl opamp approve -n {namespace}"));
     }
     lines.extend(pin_notice(fleet));

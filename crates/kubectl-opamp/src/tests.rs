@@ -80,6 +80,14 @@ fn status_shows_the_problem_and_the_next_step() {
 }
 
 #[test]
+fn status_shows_that_agents_of_a_ready_fleet_lose_data() {
+    let mut fleet = fleet("Completed");
+    fleet.status.as_mut().unwrap().agents.get_or_insert_default().losing_data = Some(3);
+    let page = status::render(&whole([fleet]), &whole([]));
+    assert_contains(&page, &["  3 losing data: kubectl get agents -n shops -l opamp.dev/fleet=edge -o wide"]);
+}
+
+#[test]
 fn status_shows_an_error_and_its_remedy_only_once() {
     let mut fleet = fleet("RolledBack");
     let status = fleet.status.as_mut().unwrap();

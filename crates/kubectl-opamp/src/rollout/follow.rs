@@ -58,7 +58,9 @@ async fn follow(fleet: &AgentFleet, cluster: &Cluster<'_>) -> Result<ExitCode> {
             page.styled(YELLOW, format!("Retrying after an error: {error}"));
         }
         screen.redraw(page)?;
-        if let Some(code) = exit_code(&fleet) {
+        if let Some(code) = exit_code(&fleet)
+            && !view::is_recovering(&fleet, Timestamp::now())
+        {
             return Ok(code);
         }
         match timeout(REDRAW_INTERVAL, changes.next()).await.ok().flatten() {

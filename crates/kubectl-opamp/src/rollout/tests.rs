@@ -93,8 +93,8 @@ fn docs_show_the_real_view() {
     );
 }
 
-#[test]
-fn readme_shows_the_real_view_of_lost_data() {
+/// A fleet that was rolled back at 00:00:30, because one agent had lost data.
+fn after_lost_data() -> AgentFleet {
     let mut fleet = rolling("RolledBack", "RolledBack");
     let status = fleet.status.as_mut().unwrap();
     let rollout = json!({
@@ -108,8 +108,22 @@ fn readme_shows_the_real_view_of_lost_data() {
     status.failures =
         from_value(json!([{"agent": "uid", "host": "host-7", "reason": "", "message": message}])).unwrap();
     status.agents = Some(AgentCounts::default());
+    fleet
+}
 
-    let page = view::progress(&fleet, None).to_string();
+#[test]
+fn view_follows_an_agent_back_from_lost_data_for_half_a_minute() {
+    for (losing_data, time, expected) in [(Some(1), "00:59", true), (Some(1), "01:00", false), (None, "00:31", false)] {
+        let mut fleet = after_lost_data();
+        fleet.status.as_mut().unwrap().agents = Some(AgentCounts { losing_data, ..AgentCounts::default() });
+        let now = format!("2027-01-01T00:{time}Z").parse().unwrap();
+        assert_eq!(view::is_recovering(&fleet, now), expected, "{losing_data:?} at {time}");
+    }
+}
+
+#[test]
+fn readme_shows_the_real_view_of_lost_data() {
+    let page = view::progress(&after_lost_data(), None).to_string();
 
     let told: Vec<_> = page.lines().skip_while(|line| !line.starts_with("✖ Rolled back")).take(2).collect();
     assert_eq!(told.len(), 2, "{page}");

@@ -63,22 +63,39 @@ pub(super) fn progress(fleet: &AgentFleet, now: Option<Timestamp>) -> Page {
     page
 }
 
-/// Tells of a change that has lost data: what it did, how far it got, and whether that is over.
-fn data_loss(rollout: &RolloutStatus, status: &AgentFleetStatus) -> Option<[String; 2]> {
+/// Returns whether a change that has lost data was rolled back a moment ago, and its agents are still on their way back.
+pub(super) fn is_recovering(fleet: &AgentFleet, now: Timestamp) -> bool {
+    /// A collector restarts and delivers within seconds.
+    const RECOVERY: SignedDuration = SignedDuration::from_secs(30);
+    let Some(status) = &fleet.status else { return false };
+    let is_recent = rolled_back_for_data_at(status).is_some_and(|time| now.duration_since(time).abs() < RECOVERY);
+    is_recent && !delivers_everywhere(status)
+}
+
+fn rolled_back_for_data_at(status: &AgentFleetStatus) -> Option<Timestamp> {
+    let rollout = status.rollout.as_ref()?;
     let has_lost_data = rollout.data_flow.as_ref()?.result == DataFlowResult::Lost;
     if !has_lost_data || rollout.phase != RolloutPhase::RolledBack {
         return None;
     }
-    let stopped_at = find(&status.conditions, ConditionType::Stalled)?.last_transition_time.0;
-    let seconds = stopped_at.duration_since(rollout.started_at.as_ref()?.0).as_secs();
+    Some(find(&status.conditions, ConditionType::Stalled)?.last_transition_time.0)
+}
+
+fn delivers_everywhere(status: &AgentFleetStatus) -> bool {
+    status.agents.as_ref().is_some_and(|agents| agents.losing_data.is_none() && agents.up_to_date == agents.connected)
+}
+
+/// Tells of a change that has lost data: what it did, how far it got, and whether that is over.
+fn data_loss(rollout: &RolloutStatus, status: &AgentFleetStatus) -> Option<[String; 2]> {
+    let seconds = rolled_back_for_data_at(status)?.duration_since(rollout.started_at.as_ref()?.0).as_secs();
     let failure = status.failures.first()?;
     let name = failure.host.as_ref().unwrap_or(&failure.agent);
     let RolloutCounts { given, affected, .. } = rollout.agents;
     let (were, deliver) = if given == 1 { ("was", "delivers") } else { ("were", "deliver") };
-    let agents = status.agents.as_ref()?;
-    let recovery = match agents.losing_data {
-        None if agents.up_to_date == agents.connected => format!(", and {deliver} again"),
-        Some(_) | None => "; the data does not flow everywhere yet".into(),
+    let recovery = if delivers_everywhere(status) {
+        format!(", and {deliver} again")
+    } else {
+        "; the data does not flow everywhere yet".into()
     };
     Some([
         format!("✖ Rolled back after {seconds} s: on {name}, {}.", failure.message),
