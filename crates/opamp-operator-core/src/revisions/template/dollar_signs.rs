@@ -66,7 +66,7 @@ fn own_replacement<'a>(tag: &'a Tag<'_>, value: &Range<usize>) -> Option<&'a str
             Token::ParenClose | Token::BracketClose if open_brackets > 0 => open_brackets -= 1,
             Token::ParenClose | Token::BracketClose => {
                 let group = &tag.tokens[index..];
-                if let Some(replacement) = replacement_of_dollar(&group[..operand_length(group)]) {
+                if let Some(replacement) = replacement_of_dollar(&group[1..operand_length(group)]) {
                     return Some(replacement);
                 }
             }
@@ -76,13 +76,22 @@ fn own_replacement<'a>(tag: &'a Tag<'_>, value: &Range<usize>) -> Option<&'a str
     None
 }
 
-fn replacement_of_dollar<'a>(tokens: &'a [Token<'_>]) -> Option<&'a str> {
-    tokens.windows(5).find_map(|tokens| match tokens {
-        [Token::Ident("replace"), Token::ParenOpen, old, Token::Comma, new] if constant(old) == Some("$") => {
-            constant(new)
+/// Looks at a chain of filters, but not into their arguments.
+fn replacement_of_dollar<'a>(chain: &'a [Token<'_>]) -> Option<&'a str> {
+    let mut open_brackets = 0_usize;
+    for tokens in chain.windows(5) {
+        match tokens {
+            [Token::ParenOpen | Token::BracketOpen, ..] => open_brackets += 1,
+            [Token::ParenClose | Token::BracketClose, ..] => open_brackets = open_brackets.saturating_sub(1),
+            [Token::Ident("replace"), _, old, Token::Comma, new]
+                if open_brackets == 0 && constant(old) == Some("$") =>
+            {
+                return constant(new);
+            }
+            _ => {}
         }
-        _ => None,
-    })
+    }
+    None
 }
 
 /// Returns the tokens of each value that can reach the output, with its filters.
@@ -164,6 +173,7 @@ mod tests {
             ("{{ values | tojson | replace(' ', '') }}", r#"{"key":"p$$","token":"a$$$$b$${c}"}"#),
             ("{{ values.key | replace('$', '$$') | tojson }}", r#""p$$""#),
             ("{{ values.key | replace('$', '%24') ~ ':' ~ values.key }}", "p%24:p$$"),
+            ("{{ values.key | default('x' | replace('$', '$$')) }}", "p$$"),
             ("{{ values.key ~ (values.key | trim) | replace('$', '$$') }}", "p$$p$$"),
             ("{{ ((values.key) ~ values.key) | replace('$', '$$') ~ values.key }}", "p$$p$$p$$"),
         ] {
