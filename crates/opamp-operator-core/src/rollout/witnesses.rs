@@ -187,7 +187,12 @@ impl<'a> Witnesses<'a> {
         // An agent is believed about itself.
         let deficit = other_deficits + second_deficit.max(Arrivals::of(agent, signal, self.attempt).deficit());
         // In a large fleet, chance alone gains more than one agent can lack, but it loses as much.
-        gains >= 2 * losses && 3 * (gains - losses) >= deficit
+        if gains < 2 * losses {
+            return false;
+        }
+        // Senders that move bring about as much as they take. Much more has another cause, and hides whether they did.
+        let largest = traffic.deficits.last().copied().unwrap_or_default();
+        3 * (gains - losses) >= deficit && gains - losses <= 2 * (other_deficits + largest)
     }
 }
 
