@@ -1455,16 +1455,19 @@ spec:
                       acceptedLosses:
                         description: |-
                           What a user has accepted with `continue`, for the rest of the attempt:
-                          `FewerSpans`, `FewerMetricPoints`, `FewerLogRecords` or `Outage`.
+                          an `Outage`, or that fewer items of a signal arrive or leave.
                         items:
                           description: What a user can accept for the rest of an attempt.
                           enum:
-                          - FewerSpans
-                          - FewerMetricPoints
-                          - FewerLogRecords
+                          - FewerSpansArrive
+                          - FewerSpansLeave
+                          - FewerMetricPointsArrive
+                          - FewerMetricPointsLeave
+                          - FewerLogRecordsArrive
+                          - FewerLogRecordsLeave
                           - Outage
                           type: string
-                        maxItems: 4
+                        maxItems: 7
                         type: array
                         x-kubernetes-list-type: atomic
                       attemptEpoch:

@@ -62,12 +62,18 @@ pub enum DataFlowResult {
 /// What a user can accept for the rest of an attempt.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
 pub enum AcceptedLoss {
-    /// Much fewer spans arrive or leave.
-    FewerSpans,
-    /// Much fewer metric points arrive or leave.
-    FewerMetricPoints,
-    /// Much fewer log records arrive or leave.
-    FewerLogRecords,
+    /// Much fewer spans arrive.
+    FewerSpansArrive,
+    /// Much fewer of those that arrive leave, or an exporter is gone.
+    FewerSpansLeave,
+    /// Much fewer metric points arrive.
+    FewerMetricPointsArrive,
+    /// Much fewer of those that arrive leave, or an exporter is gone.
+    FewerMetricPointsLeave,
+    /// Much fewer log records arrive.
+    FewerLogRecordsArrive,
+    /// Much fewer of those that arrive leave, or an exporter is gone.
+    FewerLogRecordsLeave,
     /// Agents lose data with and without the update.
     // After a rollback of the operator, a value of the newer version must not make the fleet unreadable.
     #[serde(other)]

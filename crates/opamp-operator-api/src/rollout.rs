@@ -334,9 +334,9 @@ pub struct RolloutProtocol {
     #[schemars(range(min = 0))]
     pub substitutes: i32,
     /// What a user has accepted with `continue`, for the rest of the attempt:
-    /// `FewerSpans`, `FewerMetricPoints`, `FewerLogRecords` or `Outage`.
+    /// an `Outage`, or that fewer items of a signal arrive or leave.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 4), extend("x-kubernetes-list-type" = "atomic"))]
+    #[schemars(length(max = 7), extend("x-kubernetes-list-type" = "atomic"))]
     pub accepted_losses: Vec<AcceptedLoss>,
     /// What has started the attempt.
     ///

@@ -92,7 +92,7 @@ impl<'a> DataCheck<'a> {
     pub fn verdict<'f>(&self, agent: &'f AgentFacts, since: Timestamp) -> DataVerdict<'f> {
         let (period, comparison) = match agent.measurement() {
             Measurement::Unavailable(findings) => {
-                let held = findings.iter().find_map(|finding| self.hold(change_of(finding.signal), finding));
+                let held = findings.iter().find_map(|finding| self.hold(change_of(finding), finding));
                 return held.unwrap_or(DataVerdict::NoCounters);
             }
             Measurement::Awaited => {
@@ -102,15 +102,38 @@ impl<'a> DataCheck<'a> {
             Measurement::Taken(period, comparison) => (period, comparison),
         };
         let verdicts = comparison.findings.iter().filter_map(|finding| self.judge(finding, agent, period));
-        if let Some(worst) = verdicts.min_by_key(DataVerdict::rank) {
-            return worst;
+        let worst = verdicts.min_by_key(DataVerdict::rank);
+        if let Some(
+            trouble @ (DataVerdict::Lost(_) | DataVerdict::Measuring(_) | DataVerdict::Held(AcceptedLoss::Outage, _)),
+        ) = worst
+        {
+            return trouble;
         }
+        // A user must not accept a change before the rest of it has shown.
         if comparison.needs_time
             && let Some(measuring) = self.measuring_until(after(since, MEASURING_LIMIT))
         {
             return measuring;
         }
-        if period.has_sent_items() { DataVerdict::Flowing } else { DataVerdict::NoEvidence }
+        match worst {
+            Some(change) => change,
+            None if period.has_sent_items() => DataVerdict::Flowing,
+            None => DataVerdict::NoEvidence,
+        }
+    }
+
+    /// Returns all findings of an agent that may be intended, and wait for a user.
+    pub fn changes<'f>(&self, agent: &'f AgentFacts) -> Vec<(AcceptedLoss, &'f Finding)> {
+        let verdicts: Vec<_> = match agent.measurement() {
+            Measurement::Unavailable(findings) => findings.iter().map(|it| self.hold(change_of(it), it)).collect(),
+            Measurement::Awaited => Vec::new(),
+            Measurement::Taken(period, comparison) => {
+                comparison.findings.iter().map(|finding| self.judge(finding, agent, period)).collect()
+            }
+        };
+        let held =
+            |verdict| if let Some(DataVerdict::Held(loss, finding)) = verdict { Some((loss, finding)) } else { None };
+        verdicts.into_iter().filter_map(held).collect()
     }
 
     /// Returns `None` if the finding does not stand in the way of the update.
@@ -120,7 +143,7 @@ impl<'a> DataCheck<'a> {
             Symptom::Failing | Symptom::Stalled | Symptom::NothingSent | Symptom::Refusing => {
                 self.judge_trouble(finding)
             }
-            Symptom::ExporterRemoved | Symptom::CountersLost => self.hold(change_of(finding.signal), finding),
+            Symptom::ExporterRemoved | Symptom::CountersLost => self.hold(change_of(finding), finding),
             Symptom::LessLeaves => self.judge_share(finding, period),
             Symptom::LessArrives => self.judge_arrivals(finding, agent),
         }
@@ -153,7 +176,7 @@ impl<'a> DataCheck<'a> {
         if !is_change {
             return None;
         }
-        let held = self.hold(change_of(finding.signal), finding)?;
+        let held = self.hold(change_of(finding), finding)?;
         // Items that wait for a backend look like a filter, until they become a trouble.
         Some(self.measuring_until(after(finding.since, CONFIRMATION)).unwrap_or(held))
     }
@@ -166,7 +189,7 @@ impl<'a> DataCheck<'a> {
         if self.witnesses().explain_fewer_arrivals(agent, finding.signal) {
             return None;
         }
-        let held = self.hold(change_of(finding.signal), finding)?;
+        let held = self.hold(change_of(finding), finding)?;
         Some(self.measuring_until(after(finding.since, TRAFFIC_NEWS)).unwrap_or(held))
     }
 
@@ -213,10 +236,13 @@ impl<'a> Failure<'a> {
     }
 }
 
-fn change_of(signal: Signal) -> AcceptedLoss {
-    match signal {
-        Signal::Spans => AcceptedLoss::FewerSpans,
-        Signal::MetricPoints => AcceptedLoss::FewerMetricPoints,
-        Signal::LogRecords => AcceptedLoss::FewerLogRecords,
+fn change_of(finding: &Finding) -> AcceptedLoss {
+    match (finding.signal, finding.symptom) {
+        (Signal::Spans, Symptom::LessArrives) => AcceptedLoss::FewerSpansArrive,
+        (Signal::Spans, _) => AcceptedLoss::FewerSpansLeave,
+        (Signal::MetricPoints, Symptom::LessArrives) => AcceptedLoss::FewerMetricPointsArrive,
+        (Signal::MetricPoints, _) => AcceptedLoss::FewerMetricPointsLeave,
+        (Signal::LogRecords, Symptom::LessArrives) => AcceptedLoss::FewerLogRecordsArrive,
+        (Signal::LogRecords, _) => AcceptedLoss::FewerLogRecordsLeave,
     }
 }

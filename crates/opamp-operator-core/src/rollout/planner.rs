@@ -313,8 +313,8 @@ impl Planner<'_> {
             Gate::Pass(next) => self.pass(next, affected),
             Gate::PassByCommand(next) => {
                 self.rollout.accept_failures();
-                if let Some(loss) = results.data.shown_loss(results.counts.failed, results.tolerated) {
-                    self.rollout.accept_loss(loss);
+                if let Some(shown) = results.data.shown(results.counts.failed, results.tolerated) {
+                    self.rollout.accept_losses(&shown.losses);
                 }
                 self.pass(next, affected)
             }

@@ -86,8 +86,8 @@ impl StepResults {
 
     fn add_member(&mut self, member: &AffectedAgent, criteria: &StepCriteria<'_>) {
         let (verdict, data) = criteria.verdict(&member.agent, member.progress());
-        if let Some(data) = data {
-            self.data.add(&member.agent, data);
+        if let Some((data, check)) = data.zip(criteria.data_check.as_ref()) {
+            self.data.add(&member.agent, data, check);
         }
         if let Some(DataVerdict::Measuring(until)) = data {
             self.look_again_at(until);

@@ -1,6 +1,6 @@
 //! How each decision changes the status of a fleet. Nothing here decides. `docs/rollouts.md` has a picture.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::BTreeSet};
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -167,9 +167,9 @@ impl<'a> Rollout<'a> {
         self.state.accepted_failures = if self.state.step > 0 { self.state.agents.failed } else { 0 };
     }
 
-    /// Lets the agents of this step and of all later ones have this loss.
-    pub fn accept_loss(&mut self, loss: AcceptedLoss) {
-        self.state.internal.accepted_losses.push(loss);
+    /// Lets the agents of this step and of all later ones have these losses.
+    pub fn accept_losses(&mut self, losses: &BTreeSet<AcceptedLoss>) {
+        self.state.internal.accepted_losses.extend(losses);
         self.state.data_flow = Some(DataFlowStatus { result: DataFlowResult::Accepted, message: String::new() });
     }
 

@@ -517,3 +517,34 @@ fn continue_accepts_no_loss_that_the_status_has_not_shown() {
     site.run(4);
     assert_eq!((site.reached("second"), &site.fleet.rollout().internal.accepted_losses[..]), (5, &[][..]));
 }
+
+#[test]
+fn traffic_that_grows_by_much_more_than_is_missing_does_not_explain_a_wrong_port() {
+    let mut site = Site::five();
+    let canary = site.canary_of("port");
+    site.others(canary).take(2).for_each(|other| other.traffic = 250);
+    assert_eq!((site.run(120), site.reached("port")), (DataChanged, 1));
+}
+
+#[test]
+fn status_shows_all_changes_of_an_agent_before_a_user_can_accept_one() {
+    let mut site = Site::five();
+    site.edit("two").run(120);
+    assert_eq!(site.edit("port").run_until_result().0, DataChanged);
+    let both = "otlp/copy no longer gets spans (before: 6,000 a minute), and 0 spans arrive in a minute";
+    assert!(site.fleet.message().contains(both), "{}", site.fleet.message());
+    site.fleet.command(RolloutVerb::Continue(1));
+    assert_eq!(site.run(120), Completed);
+}
+
+#[test]
+fn accepted_filter_does_not_cover_agents_at_which_nothing_arrives() {
+    let mut site = Site::five();
+    site.edit("tuned").run(120);
+    let canary = site.canary_of("filter");
+    assert_eq!(site.run(60), DataChanged);
+    site.fleet.command(RolloutVerb::Continue(1));
+    site.run(2);
+    site.others(canary).for_each(|other| other.traffic = 0);
+    assert_eq!(site.run(120), DataChanged);
+}
